@@ -4,6 +4,12 @@
 //!
 //! A leaf: it sends nothing; each call returns the progress of the round.
 //!
+//! # One version, one value
+//!
+//! The last result has the ballot as its version. Clients see the results before it, too, and may
+//! name their versions in a compare-and-set. So a try takes one timestamp from the clock for each
+//! of its changes, and earlier results get those just below the ballot.
+//!
 //! # When the replicas change
 //!
 //! A majority refers to the present replicas of the key. When these change, the present try ends,
@@ -26,12 +32,14 @@
 //! change has told its client an outcome that holds for the bytes that it was part of, and a later
 //! try may find any earlier one.
 
+use std::collections::BTreeMap;
+
 use smallvec::SmallVec;
 
 use super::Archive;
 use super::op::{Common, Rank, Status, Targets, Told, Why, newest};
 use super::quorum::Quorum;
-use crate::model::{NodeId, Version};
+use crate::model::{NodeId, Timestamp, Version};
 
 use super::OpId;
 use crate::probe;
@@ -70,6 +78,8 @@ pub(super) struct Round {
     pub(super) quorum: Quorum,
     pub(super) phase: Phase,
     pub(super) ballot: Version,
+    /// Versions of the changes whose results a later change of the round has replaced.
+    pub(super) superseded: BTreeMap<OpId, Version>,
     pub(super) attempt: u8,
     pub(super) tries: u32,
     /// The replicas of the key have changed while the driver computes the new value.
@@ -93,6 +103,7 @@ impl Round {
             quorum,
             phase: Phase::Pausing,
             ballot: Version::ZERO,
+            superseded: BTreeMap::new(),
             attempt: 0,
             tries: 0,
             is_moved: false,
@@ -116,6 +127,12 @@ impl Round {
         self.proposed = None;
         self.is_moved = false;
         self.phase = Phase::Preparing;
+    }
+
+    /// The version of a result after which the round makes `later_count` more changes.
+    pub(super) fn version_before(&self, later_count: usize) -> Version {
+        let timestamp = Timestamp(self.ballot.timestamp.0 - later_count as u64);
+        Version { timestamp, ..self.ballot }
     }
 
     /// Begins the second phase of a try.
@@ -147,6 +164,11 @@ impl Round {
         let newest = newest(&self.told).expect("at least one is needed").clone();
         if self.uncertain.is_empty() {
             self.base = newest.rank.version;
+            if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
+                // The first result would be older than the record that it replaces.
+                self.phase = Phase::Pausing;
+                return Progress::Outbid;
+            }
         } else {
             let version = newest.rank.version;
             if version != self.base && !self.uncertain.contains(&version) {

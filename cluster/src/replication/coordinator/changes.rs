@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::super::expiry;
 use super::super::op::{Common, Computed, Level, OpId, Outcome, Status, Targets, Told, Why};
 use super::super::quorum::Quorum;
@@ -13,7 +15,7 @@ use super::AGAIN;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
 use super::{Archive, Coordinator, Output, reachable, request_of, status_of};
-use crate::model::{NodeId, Version};
+use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
 use crate::time::{Now, WallTime};
@@ -41,11 +43,28 @@ pub(super) struct Computing {
     /// The record after the changes computed so far.
     record: Option<Archive>,
     has_changed: bool,
-    /// Reads among the changes, with the record that each one sees.
-    seen: Vec<(OpId, Option<Archive>)>,
+    /// The changes that have replaced the record, in order.
+    writers: SmallVec<[OpId; 2]>,
+    seen: Vec<Seen>,
     version: Version,
     /// Wall time at which all of them judge expiry.
     wall: WallTime,
+}
+
+/// A read among the changes of a round.
+struct Seen {
+    op: OpId,
+    record: Option<Archive>,
+    /// Number of changes before it; `None` when it sees the record of the replicas.
+    writer_count: Option<usize>,
+}
+
+impl Computing {
+    fn put(&mut self, op: OpId, draft: &mut Draft, ballot: Version) {
+        self.record = Some(expiry::proposal(draft, ballot, self.wall));
+        self.has_changed = true;
+        self.writers.push(op);
+    }
 }
 
 impl Coordinator {
@@ -135,8 +154,11 @@ impl Coordinator {
             Ok((targets, _)) => targets,
             Err(why) => return self.fail_round(now, id, why),
         };
-        let ballot = self.clock.tick(now.wall);
         let round = self.rounds.get_mut(&id).expect("it is under way");
+        let first = self.clock.tick(now.wall);
+        let timestamp = Timestamp(first.timestamp.0 + round.ops.len() as u64 - 1);
+        self.clock.pass(timestamp);
+        let ballot = Version { timestamp, ..first };
         round.quorum = quorum;
         if round.tries > 0 {
             self.stats.retries += 1;
@@ -266,7 +288,7 @@ impl Coordinator {
 
     /// Computes the new value from the old one, change by change.
     fn compute(&mut self, now: Now, id: OpId, record: Option<Archive>, version: Version) {
-        let (wall, seen) = (now.wall, Vec::new());
+        let (wall, writers, seen) = (now.wall, SmallVec::new(), Vec::new());
         let is_over = match self.is_over(now, record.as_ref()) {
             Ok(is_over) => is_over,
             Err(why) => return self.fail_round(now, id, why),
@@ -278,7 +300,8 @@ impl Coordinator {
         let record =
             if is_over { Some(expiry::tombstone(&round.common.key, round.ballot)) } else { record };
         let has_changed = is_over;
-        let computing = Computing { round: id, left, record, has_changed, seen, version, wall };
+        let computing =
+            Computing { round: id, left, record, has_changed, writers, seen, version, wall };
         self.compute_next(now, computing);
     }
 
@@ -287,8 +310,12 @@ impl Coordinator {
         while let Some(op) = computing.left.pop_front() {
             match self.ops.get(op) {
                 Some(Entry::Change(_, ChangeKind::Read)) => {
-                    computing.seen.push((op, computing.record.clone()));
-                    continue;
+                    let writer_count = computing.has_changed.then_some(computing.writers.len());
+                    computing.seen.push(Seen {
+                        op,
+                        record: computing.record.clone(),
+                        writer_count,
+                    });
                 }
                 Some(Entry::Change(_, ChangeKind::Driver)) => {
                     let record = computing.record.clone();
@@ -297,10 +324,7 @@ impl Coordinator {
                     assert!(before.is_none(), "the driver is asked for one thing at a time");
                     return;
                 }
-                Some(Entry::Change(_, ChangeKind::Put(draft))) => {
-                    computing.record = Some(expiry::proposal(draft, ballot, computing.wall));
-                    computing.has_changed = true;
-                }
+                Some(Entry::Change(_, ChangeKind::Put(draft))) => computing.put(op, draft, ballot),
                 _ => {}
             }
         }
@@ -316,8 +340,7 @@ impl Coordinator {
         let ballot = round.ballot;
         if let Computed::Put(mut draft) = computed {
             assert_eq!(draft.mutation().key, &*round.common.key, "it replaces what was there");
-            computing.record = Some(expiry::proposal(&mut draft, ballot, computing.wall));
-            computing.has_changed = true;
+            computing.put(op, &mut draft, ballot);
         }
         self.compute_next(now, computing);
         self.end_event();
@@ -326,12 +349,20 @@ impl Coordinator {
     /// Ends the computation: proposes the result, unless all replicas that promised already have it.
     fn conclude(&mut self, now: Now, computing: Computing) {
         assert!(computing.left.is_empty(), "every change is made");
-        let Computing { round: id, record, has_changed, seen, version, .. } = computing;
-        for (op, record) in seen {
+        let Computing { round: id, record, has_changed, writers, seen, version, .. } = computing;
+        let round = self.rounds.get_mut(&id).expect("it is under way");
+        for Seen { op, mut record, writer_count } in seen {
+            if let Some(count) = writer_count {
+                let version = round.version_before(writers.len() - count);
+                record = record.map(|record| Draft::from(record).stamp(version));
+            }
             // The read is answered when the round has ended.
             self.reads.insert(op, record);
         }
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        round.superseded.clear();
+        for (later_count, op) in writers.iter().rev().enumerate().skip(1) {
+            round.superseded.insert(*op, round.version_before(later_count));
+        }
         let ballot = round.ballot;
         if round.is_moved {
             round.start_over();
@@ -377,7 +408,7 @@ impl Coordinator {
                 }
                 (ChangeKind::Read, None) => unreachable!("what a read sees was noted"),
                 (ChangeKind::Driver | ChangeKind::Put { .. }, _) => {
-                    let version = round.ballot;
+                    let version = round.superseded.get(op).copied().unwrap_or(round.ballot);
                     let outcome = Outcome::Acknowledged { replaced: false, version };
                     self.report(*op, outcome);
                 }

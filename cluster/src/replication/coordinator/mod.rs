@@ -104,7 +104,7 @@ pub enum Output {
         op: OpId,
         /// As for [`Output::Record`].
         record: Option<Archive>,
-        /// The version of the result.
+        /// The version of the result, as far as it is known: [`Output::Done`] has the final one.
         version: Version,
     },
     /// Append this entry to the sync log under this sequence number.

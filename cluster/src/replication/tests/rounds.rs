@@ -3,6 +3,7 @@
 use super::super::*;
 use super::kit::{CONFIG, End, is_acknowledged};
 use super::script::{Script, promised, proposed, record};
+use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Mutation;
 use crate::wire::message::{AskKind, ReplyKind};
 
@@ -87,4 +88,54 @@ fn a_change_that_was_not_applied_is_in_no_later_try() {
     assert_eq!(made.len(), 2, "x and its own letter");
     assert_eq!(proposed(&script.last().2).value, Some(&made[..]));
     assert_eq!(script.coordinator.stats().retries, 1, "the first tries are none");
+}
+
+/// Lets two replicas without a record promise, and accept what is proposed.
+fn agree(script: &mut Script) {
+    for kind in [promised(), ReplyKind::Accepted] {
+        script.reply(1, kind, None);
+        script.reply(2, kind, None);
+    }
+}
+
+/// With one version for all, a compare-and-set on an earlier result would replace the later ones.
+#[test]
+fn results_of_one_round_have_rising_versions() {
+    let mut script = Script::new(3);
+    let between = script.begin(b"k", Level::Linearizable, Work::Read);
+    let [before, first] = [(); 2].map(|()| script.begin(b"k", Level::Linearizable, Work::Change));
+    // The replicas disagree about the read, so it joins the changes that wait for the next round.
+    script.asked.swap(0, 1);
+    script.reply(1, super::script::found(), None);
+    script.reply(2, super::script::found(), Some(&record(b"k", b"x", 5)));
+    script.asked.swap(0, 1);
+    let second = script.begin(b"k", Level::Linearizable, Work::Change);
+    agree(&mut script);
+    agree(&mut script);
+    let written = |op| match script.ends[&op] {
+        End::Done(Outcome::Acknowledged { version, .. }) => version,
+        ref end => panic!("{end:?}"),
+    };
+    assert_eq!(script.coordinator.stats().rounds, 2);
+    assert!(written(before) < written(first));
+    assert!(written(first) < written(second));
+    assert_eq!(written(second), proposed(&script.last().2).version);
+    assert_eq!(proposed(&script.records[&between]).version, written(first));
+}
+
+/// Another node's record lies between the versions that the round has taken for its results.
+#[test]
+fn round_without_room_for_versions_tries_again() {
+    let mut script = Script::new(3);
+    two_in_a_round(&mut script);
+    let ballot = proposed(&script.last().2).version;
+    let version = Version { timestamp: Timestamp(ballot.timestamp.0 - 1), node: NodeId(2) };
+    let base = Mutation { version, ..record(b"k", b"x", 5) };
+    script.reply(1, promised(), Some(&base));
+    script.reply(2, promised(), Some(&base));
+    assert!(script.made.is_empty());
+    script.run_until_asked(AskKind::Prepare);
+    script.reply(1, promised(), Some(&base));
+    script.reply(2, promised(), Some(&base));
+    assert_eq!(script.made.len(), 2);
 }

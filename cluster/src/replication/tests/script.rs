@@ -30,6 +30,8 @@ pub(super) struct Script {
     pub(super) ends: BTreeMap<OpId, End>,
     /// The last value that the driver computed for each change.
     pub(super) made: BTreeMap<OpId, Vec<u8>>,
+    /// The record that each read has returned.
+    pub(super) records: BTreeMap<OpId, Archive>,
     pub(super) logged: Vec<Archive>,
     /// Requests for clocks: node and request number. Each node answers at once unless the clocks
     /// are silent.
@@ -63,6 +65,7 @@ impl Script {
             asked: Vec::new(),
             ends: BTreeMap::new(),
             made: BTreeMap::new(),
+            records: BTreeMap::new(),
             logged: Vec::new(),
             clocks_asked: Vec::new(),
             clocks_are_silent: false,
@@ -131,6 +134,7 @@ impl Script {
                     self.asked.push((to.to_vec(), ask, mutation));
                 }
                 Output::Record { op, record } => {
+                    self.records.extend(record.clone().map(|record| (op, record)));
                     self.ends.insert(op, End::Value(record.and_then(|it| value(&it))));
                 }
                 Output::Compute { op, record, .. } => {
