@@ -51,6 +51,7 @@ mod filling;
 #[cfg(test)]
 pub(crate) mod fuzz;
 mod joining;
+mod leaving;
 pub mod news;
 mod proposal;
 mod proposing;
@@ -184,6 +185,8 @@ pub struct Agreement {
     freeze: Option<Freeze>,
     /// True when this node has left the cluster, as it was told to.
     has_left: bool,
+    /// Time at which the voters are told again that it has: see [`leaving`].
+    hand_over_at: Option<Instant>,
     ask_at: Option<Instant>,
     /// Looks left until the node forms a cluster, and the time of the next one.
     listening: Option<(u32, Instant)>,
@@ -241,6 +244,7 @@ impl Agreement {
             must_freeze: false,
             freeze: None,
             has_left: false,
+            hand_over_at: None,
             ask_at: None,
             listening: is_listening.then_some((LOOK_COUNT, now)),
             new_cluster: cluster,
@@ -326,7 +330,7 @@ impl Agreement {
         let retry = self.retry_at.filter(|_| self.proposal.is_none());
         let times =
             [attempt, self.press_at, retry, thaw, self.ask_at, heard, look, self.clearing_at()];
-        times.into_iter().flatten().min()
+        times.into_iter().flatten().chain(self.hand_over_at).min()
     }
 
     fn on_request(&mut self, now: Instant, via: Via, request: Request) {
@@ -470,6 +474,9 @@ impl Agreement {
                 if self.take(now, &news).is_err() && self.told.insert(from) {
                     self.outputs.push_back(Output::Ask(from, Request::Ask(Stamp::NONE)));
                 }
+                if let News::Whole(topology) = &news {
+                    self.on_stored(from, topology);
+                }
             }
             Answer::Lacks(known) => self.on_lacks(from, known),
             Answer::Pending => {}
@@ -564,12 +571,11 @@ impl Agreement {
         }
         self.stamp = stamp;
         self.told.clear();
-        let own = self.own.member.id();
         // The node may not have heard that it was removed.
-        let was_member = before.as_ref().is_some_and(|it| it.member(own).is_some());
-        if was_member && topology.member(own).is_none() {
-            self.has_left = true;
-            self.outputs.push_back(Output::Left);
+        if let Some(before) = before.as_ref().filter(|it| self.is_member(it))
+            && !self.is_member(topology)
+        {
+            self.leave(now, before, topology);
         }
         self.proposal = None;
         self.gives_way_until = None;
@@ -631,6 +637,9 @@ impl Agreement {
             self.propose(now);
         }
         self.end_clearings(now);
+        if self.hand_over_at.is_some_and(|at| at <= now) {
+            self.hand_over(now);
+        }
         if self.listening.is_some_and(|(_, at)| at <= now) {
             self.look(now);
         }

@@ -26,6 +26,8 @@ pub(super) struct Net {
     pub(super) done: Vec<(Tag, Result<Epoch, Failure>)>,
     /// Refusals of nodes, with their reasons.
     pub(super) rejected: Vec<(SocketAddr, Refusal)>,
+    /// Nodes that have left, and may end.
+    pub(super) left: Vec<SocketAddr>,
     /// Nodes that hold data.
     pub(super) full: Vec<SocketAddr>,
     /// Surveys that wait; `None` when they are answered at once.
@@ -64,6 +66,7 @@ impl Net {
             packets: VecDeque::new(),
             done: Vec::new(),
             rejected: Vec::new(),
+            left: Vec::new(),
             full: Vec::new(),
             surveys: None,
             latest: 0,
@@ -127,7 +130,8 @@ impl Net {
                 },
                 Output::Done(tag, result) => self.done.push((tag, result)),
                 Output::Rejected(_, refusal) => self.rejected.push((at, refusal)),
-                Output::Keep(_) | Output::Thaw | Output::Install(_) | Output::Left => {}
+                Output::Left => self.left.push(at),
+                Output::Keep(_) | Output::Thaw | Output::Install(_) => {}
             }
         }
     }

@@ -174,3 +174,18 @@ fn another_s_attempt_is_let_alone_until_it_is_known_what_came_of_it() {
         assert!(expected.contains(&waited), "{waited:?}");
     }
 }
+
+/// The first of two voters cannot complete the change alone, so the second must not end before it has told the result.
+#[test]
+fn leaving_voter_stays_until_the_other_knows() {
+    let mut net = Net::of(2);
+    net.handle(2, Input::Wish(Tag(1), Change::Leave(member(2).id, true)));
+    net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Tell(_))));
+    net.cut.push(member(1).address);
+    net.run(Duration::from_secs(10));
+    let member_counts = |net: &Net| [1, 2].map(|it| net.node(it).current().unwrap().members.len());
+    assert_eq!((member_counts(&net), &net.left[..]), ([2, 1], &[][..]));
+    net.cut.clear();
+    net.run(Duration::from_secs(1));
+    assert_eq!((member_counts(&net), &net.left[..]), ([1, 1], &[member(2).address][..]));
+}
