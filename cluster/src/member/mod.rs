@@ -436,11 +436,11 @@ impl Member {
         self.agreement.is_frozen()
     }
 
-    /// True while no other member is known to live, or this node is not admitted yet: it keeps
+    /// True while no majority is known to live, or this node is not admitted yet: it keeps
     /// trying its seeds.
     #[must_use]
     pub fn needs_seeds(&self) -> bool {
-        self.agreement.must_join() || !self.swim.members().skip(1).any(|it| it.state.is_live())
+        self.agreement.must_join() || self.swim.is_seeking()
     }
 
     fn on_whole(&mut self, now: Now, (core, core_count): (usize, usize)) {
@@ -511,7 +511,8 @@ impl Member {
             self.drain_swim(now);
             self.drain_agreement(now);
             if let Some(epoch) = self.new_epoch.take() {
-                self.tell_swim(now, swim::Input::Epoch(epoch));
+                let member_count = self.agreed.as_ref().map_or(0, |it| it.members.len());
+                self.tell_swim(now, swim::Input::Topology { epoch, member_count });
             } else if let Some(members) = self.new_members.take() {
                 self.tell_swim(now, swim::Input::Join(&members));
             } else {

@@ -622,3 +622,23 @@ fn members_stay_where_they_are_whoever_claims_their_address() {
     let present: Vec<_> = net.state(1).topology.members.iter().map(|it| it.address).collect();
     assert_eq!(present, [address(1), address(2), address(2)]);
 }
+
+/// Two of five find each other first. The others start later, and know no present address of these two.
+#[test]
+fn minority_keeps_trying_its_seeds() {
+    let mut net = Net::default();
+    (1..=5).for_each(|number| net.start(number, 1, None));
+    net.run(Duration::from_secs(10));
+    let mut before = std::mem::take(&mut net.nodes);
+    net.packets.clear();
+    let places = [11, 12, 13, 14, 15].map(address);
+    for (numbers, seeds) in [(1..=2, &places[..]), (3..=5, &places[2..])] {
+        for number in numbers {
+            let kept = before.remove(&address(number)).unwrap().kept;
+            let key = u64::from(number) + 1_000;
+            net.start_at(address(number + 10), (key, number), (1, kept), seeds.to_vec());
+        }
+        net.run(Duration::from_secs(10));
+    }
+    assert_eq!([11, 12, 13, 14, 15].map(|it| net.state(it).alive.len()), [5; 5]);
+}

@@ -34,11 +34,11 @@ pub struct Config {
     /// Time between two exchanges of the whole list with a random member; longer in clusters above
     /// 32 members. Each member probes one of the dead at least as often.
     pub exchange_interval: Duration,
-    /// First pause between two tries of the seeds while no other member is known; it doubles.
+    /// First pause between two tries of the seeds while no majority is known to live; it doubles.
     pub seed_retry_min: Duration,
     /// The longest such pause.
     pub seed_retry_max: Duration,
-    /// Time between two tries of the seeds that are not live members, once other members are known.
+    /// Time between two tries of the seeds that are not live members, once a majority is known.
     pub seed_recheck_interval: Duration,
     /// Time for which the dead and those that left are remembered.
     pub forget_after: Duration,

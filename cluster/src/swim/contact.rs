@@ -1,8 +1,8 @@
 //! Contacts that this node starts on its own: seeds, partners for an exchange, and the dead.
 //!
-//! While no other member is known to live, the node keeps trying the seeds, so the order in which
-//! nodes start does not matter. Later it still tries seeds that are not live members now and then,
-//! so that two halves find together that were started apart or have forgotten each other. At most
+//! While no other member is known to live, or no majority of the cluster, the node keeps trying the
+//! seeds, so the order in which nodes start does not matter. Later it still tries seeds that are not
+//! live members now and then, so that parts find together that have forgotten each other. At most
 //! [`SEEDS_AT_ONCE`] are tried each time, so one of `s` such seeds waits for `s / SEEDS_AT_ONCE`
 //! times [`Config::seed_recheck_interval`] on average.
 //!
@@ -33,6 +33,9 @@ pub(super) struct Contact {
     seed_at: Instant,
     seed_wait: Duration,
     was_alone: bool,
+    was_seeking: bool,
+    /// Number of members in the topology; 0 without one.
+    pub(super) member_count: usize,
     exchange_at: Instant,
     exchanged_at: Instant,
     /// Time since when other members have known other live members than this node does.
@@ -47,6 +50,8 @@ impl Contact {
             seed_at: now,
             seed_wait: config.seed_retry_min,
             was_alone: true,
+            was_seeking: true,
+            member_count: 0,
             exchange_at: now + fraction(config.exchange_interval, rng),
             exchanged_at: now,
             differs_since: None,
@@ -74,6 +79,13 @@ impl Swim {
         self.contact.seed_wait = self.config.seed_retry_min;
         self.contact.seed_at = self.now;
         self.try_seeds();
+    }
+
+    /// True while no other member is known to live, or at most half of the cluster.
+    #[must_use]
+    pub fn is_seeking(&self) -> bool {
+        let others = self.roster.live_count();
+        others == 0 || (others + 1) * 2 <= self.contact.member_count
     }
 
     pub(super) fn run_contact(&mut self) {
@@ -121,8 +133,9 @@ impl Swim {
 
     fn notice_company(&mut self) {
         let is_alone = self.roster.live_count() == 0;
-        if is_alone && !self.contact.was_alone {
-            // All other members are gone: begin as at the start.
+        let is_seeking = self.is_seeking();
+        if is_seeking && !self.contact.was_seeking {
+            // Most other members are gone: begin as at the start.
             self.contact.seed_wait = self.config.seed_retry_min;
             self.contact.seed_at = self.contact.seed_at.min(self.now + self.contact.seed_wait);
         }
@@ -131,25 +144,19 @@ impl Swim {
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
             self.contact.exchange_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
         }
-        self.contact.was_alone = is_alone;
+        (self.contact.was_alone, self.contact.was_seeking) = (is_alone, is_seeking);
     }
 
     fn try_seeds(&mut self) {
-        let is_alone = self.roster.live_count() == 0;
         if self.contact.seeds.is_empty() || self.contact.seed_at > self.now {
             return;
         }
-        if is_alone {
-            self.rng.shuffle(&mut self.contact.seeds);
-            for to in self.contact.seeds.iter().copied().take(SEEDS_AT_ONCE).collect::<Vec<_>>() {
-                self.send_exchange(to, Body::ExchangeRequest, &[]);
-            }
-            let wait = self.contact.seed_wait;
-            self.contact.seed_wait = (wait * 2).min(self.config.seed_retry_max);
-            self.contact.seed_at = self.now + wait / 2 + fraction(wait, &mut self.rng);
-            return;
-        }
-        let wait = self.config.seed_recheck_interval;
+        let wait = if self.is_seeking() {
+            let next = (self.contact.seed_wait * 2).min(self.config.seed_retry_max);
+            std::mem::replace(&mut self.contact.seed_wait, next)
+        } else {
+            self.config.seed_recheck_interval
+        };
         self.contact.seed_at = self.now + wait / 2 + fraction(wait, &mut self.rng);
         let is_known = |seed: &SocketAddr| self.roster.live().any(|it| it.address == *seed);
         let strange = self.contact.seeds.iter().copied().filter(|it| !is_known(it));

@@ -34,13 +34,18 @@ pub enum Input<'a> {
     /// Links of other parts of a node prove nothing: they may work while this one stands still.
     HeardByLink(MemberId),
     /// Sets the seeds, which are addresses to join through. They are tried again and again while no
-    /// other member is known, and now and then later.
+    /// majority is known to live, and now and then later.
     Join(&'a [SocketAddr]),
     /// Leaves the cluster: the machine tells other members, then falls silent for good. The driver
     /// may stop once [`Swim::poll_timeout`] is `None`.
     Leave,
-    /// The epoch of this node's topology.
-    Epoch(u64),
+    /// This node has another topology.
+    Topology {
+        /// The epoch that packets carry from here on.
+        epoch: u64,
+        /// Number of its members, dead ones included.
+        member_count: usize,
+    },
     /// A process at this address seems to have this node's identity; the machine asks it.
     Twin(SocketAddr),
 }

@@ -89,7 +89,7 @@ fn whatever_comes(source: &mut Source<'_>) {
             9 => Input::Join(&seeds),
             10 => Input::Twin(address(source)),
             _ if source.is_rare(32) => Input::Leave,
-            _ => Input::Epoch(source.number()),
+            _ => Input::Topology { epoch: source.number(), member_count: 5 },
         };
         swim.handle(now, input);
         let mut count = 0;

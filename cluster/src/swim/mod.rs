@@ -172,7 +172,9 @@ impl Swim {
             Input::Join(seeds) if self.me.state == State::Alive => self.join(seeds),
             Input::Join(_) => {}
             Input::Leave => self.leave(),
-            Input::Epoch(epoch) => self.epoch = epoch,
+            Input::Topology { epoch, member_count } => {
+                (self.epoch, self.contact.member_count) = (epoch, member_count);
+            }
             Input::Twin(address) => self.suspect_twin(address),
         }
         self.schedule_gossip();

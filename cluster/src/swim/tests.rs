@@ -262,7 +262,7 @@ fn a_new_run_wins_at_any_address_and_whatever_was_said_of_the_old() {
 #[test]
 fn an_epoch_is_told_once_and_only_if_it_is_newer() {
     let mut swim = alone(Config::lan());
-    swim.handle(AT, Input::Epoch(5));
+    swim.handle(AT, Input::Topology { epoch: 5, member_count: 1 });
     let sender = member(2, State::Alive, 0);
     let mut told = Vec::new();
     for epoch in [4, 5, 6, 6, 5, 9] {
