@@ -182,11 +182,14 @@ impl World {
                 if !stores.iter().zip(&*positions).all(|((_, store), at)| store.durable() >= *at) {
                     return;
                 }
-                let shard_count = self.options.layouts[node].shards;
+                let count = self.options.layouts[node].shards;
+                // Snapshots of earlier programs name the token key from before the node joined.
+                let has_own_key = self.options.is_upgraded && !self.options.has_afterlife;
                 for (shard, store) in &mut stores {
                     let names = store.record_files().expect("its records are in files");
                     let disk = copy_files(&it.disks[usize::from(*shard)], &names);
-                    backup.copies.push(store::copy((*shard, shard_count), disk));
+                    let shard = store::Shard { index: *shard, count, has_own_key };
+                    backup.copies.push(store::copy(shard, disk));
                     store.unpin();
                 }
                 backup.parts[node] = Part::Taken;

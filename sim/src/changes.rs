@@ -147,7 +147,11 @@ impl World {
         if matches!(how, How::MoreCopies | How::FewerCopies) {
             return self.see_to_copies(how == How::MoreCopies);
         }
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
+        // The operator believes the other nodes, and the end of the program that leaves.
+        let believed = self
+            .running()
+            .filter(|(at, process)| *at != node || process.has_left || process.own().is_some());
+        let topologies = believed.filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let member = newest.and_then(|it| it.member(id)).map(|it| it.node);
         let is_in = |list: fn(&Topology) -> &[u16]| {

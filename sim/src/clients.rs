@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv::simulation::Call;
 use gridkv_cluster::replication::Level;
-use gridkv_cluster::{Instant, WallTime};
+use gridkv_cluster::{Instant, Token, WallTime};
 
 use super::event::Event;
 use super::history::{Class, Ending, Kind, Ledger, Operation, Value};
@@ -42,6 +42,15 @@ pub(super) struct Clients {
 
 pub(super) fn key_of(number: usize) -> Vec<u8> {
     format!("key-{number}").into_bytes()
+}
+
+/// The number of a key; `None` for bytes that are no key of a client.
+pub(super) fn number_of(key: &[u8]) -> Option<usize> {
+    std::str::from_utf8(key.strip_prefix(b"key-")?).ok()?.parse().ok()
+}
+
+pub(super) fn token_of_key(number: usize) -> Token {
+    crate::token_of(&key_of(number))
 }
 
 impl Clients {
@@ -219,7 +228,24 @@ impl World {
         let wall = self.node_now(node).wall;
         let operation = self.clients.draw(client, &self.options, wall);
         self.clients.list[client].is_busy = true;
+        let (key, kind, level) = (operation.key, operation.kind, operation.level);
         self.begin(operation);
+        if kind == Kind::Write
+            && level != Level::Linearizable
+            && self.options.faults.power_cut.is_some()
+        {
+            self.write_beside(key, level);
+        }
+    }
+
+    /// Writes a key through any node while another write of it is on its way: replicas get the two in either order.
+    fn write_beside(&mut self, key: usize, level: Level) {
+        let node = self.clients.rng.usize(..self.options.node_count);
+        if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
+            let write = self.inspection(node, key, Kind::Write, level);
+            let value = self.clients.value(true);
+            self.begin(Operation { value, ..write });
+        }
     }
 
     /// Writes keys that no other client uses, each to one replica: so no other node can tell this one what it has not

@@ -31,7 +31,6 @@ use super::world::World;
 impl World {
     /// The histories, by key.
     pub(super) fn histories(&self) -> Vec<(String, String)> {
-        let flushes = properties::flushes(self);
         let operations = &self.ledger.operations;
         let is_register = |key: &usize| {
             let mut its = operations.iter().filter(|it| it.key == *key);
@@ -39,6 +38,7 @@ impl World {
         };
         let keys = (0..self.options.key_count).filter(is_register);
         let of_key = |key| {
+            let flushes = properties::flushes(self, key);
             let operations = operations.iter().filter(|it| it.key == key);
             let agreed = operations.filter(|it| it.level == Level::Linearizable);
             (format!("key-{key}"), text(&agreed.chain(&flushes).collect::<Vec<_>>()))

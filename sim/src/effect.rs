@@ -67,6 +67,8 @@ pub(super) enum Effect {
     Ended {
         tag: u64,
         end: End,
+        /// Epoch of the topology that its core had then; 0 without one.
+        epoch: u64,
     },
     /// This topology was installed.
     Installed(Topology),

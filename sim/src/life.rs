@@ -16,6 +16,7 @@ use super::event::Event;
 use super::network::{first_address, member_of};
 use super::options::{Backend, Options};
 use super::process::{OP_COUNT_MAX, Port, Process, Start};
+use super::properties::replicas_keep_what_they_confirm;
 use super::store;
 use super::stream::{seed_of, stream};
 use super::world::{Node, World};
@@ -39,7 +40,7 @@ impl World {
         if run > 1 && seed("upgrades").is_multiple_of(2) && it.upgrade() {
             self.report.count("upgrades");
         }
-        let stores = match open_stores(options, it, options.layouts[node].shards, now.wall) {
+        let mut stores = match open_stores(options, it, options.layouts[node].shards, now.wall) {
             Ok(stores) => stores,
             // Another attempt follows later.
             Err(_) if it.disks.iter().any(|it| it.faults() != DiskFaults::NONE) => {
@@ -53,29 +54,23 @@ impl World {
             it.is_set_back = true;
             self.atlas.lose(self.now, node, it.own);
         }
-        let layout = options.layouts[node];
+        let seed = seed("coordinator");
+        replicas_keep_what_they_confirm(self, node, &mut stores);
+        let options = &self.options;
         let durability = match options.backend {
             Backend::File => options.durability,
             Backend::Memory => Durability::None,
         };
-        let config = Config {
-            request_timeout: options.request_timeout,
-            quorums: Quorums { write: None, read: None },
-            drift_max: options.drift_max,
-            op_count_max: OP_COUNT_MAX,
-            op_bytes_max: 16 << 20,
-        };
-        let seed = seed("coordinator");
-        let member = self.membership(node, now);
         let start = Start {
-            member,
+            member: self.membership(node, now),
+            is_newcomer: self.nodes[node].kept.is_none(),
             stores,
             disks: self.nodes[node].disks.clone(),
             durability,
             repair_interval: self.options.repair_interval,
             section_slots: self.options.section_slots,
-            core_count: layout.cores,
-            config,
+            core_count: options.layouts[node].cores,
+            config: config_of(options),
             sync_log_bytes: self.options.sync_log_bytes,
             mail: self.options.mail,
             seed,
@@ -135,6 +130,9 @@ impl World {
         let swim = Swim::new(swim::Config::lan(), own, seed("swim"), self.now);
         let mut member = member_of(node, (id, address), it.store, options.layouts[node].shards);
         (member.weight, member.version) = (it.weight, it.version);
+        if options.has_zones {
+            member.zone = format!("zone-{}", node % 3);
+        }
         let is_first = node == 0 && it.identity == 0;
         // Nodes that move are told where all others are, or were last.
         let seed_count = if options.has_moves { self.nodes.len() } else { 2 };
@@ -225,6 +223,16 @@ impl World {
     }
 }
 
+fn config_of(options: &Options) -> Config {
+    Config {
+        request_timeout: options.request_timeout,
+        quorums: Quorums { write: None, read: None },
+        drift_max: options.drift_max,
+        op_count_max: OP_COUNT_MAX,
+        op_bytes_max: 16 << 20,
+    }
+}
+
 /// Opens the stores of a node's shards.
 fn open_stores(
     options: &Options,
@@ -234,7 +242,8 @@ fn open_stores(
 ) -> Result<Vec<Box<dyn Storage>>, OpenFailure> {
     let open = |index: u16| {
         let part = u64::from(index) << 32 | node.run;
-        let (shard, seed) = ((index, count), seed_of(options.seed, "store", part));
+        let shard = store::Shard { index, count, has_own_key: node.kept.is_none() };
+        let seed = seed_of(options.seed, "store", part);
         match node.disks.get(usize::from(index)) {
             None => Ok(store::in_memory(shard, seed)),
             Some(disk) => {

@@ -10,7 +10,24 @@ use super::process::Port;
 use super::trouble::Mend;
 use super::world::World;
 
+/// Most power cuts of a run that are aimed at a write which loses.
+const AIMED_COUNT_MAX: u64 = 3;
+
 impl World {
+    /// Lets the power of a node fail after its next answer: it gets a write that loses against one which may be on its
+    /// way to disk.
+    pub(super) fn aim_power_cut(&mut self, node: usize) {
+        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.under_way_count() > 0);
+        let what = "aimed power cuts";
+        if is_writing
+            && self.options.faults.power_cut.is_some()
+            && self.report.get(what) < AIMED_COUNT_MAX
+        {
+            self.trouble.fails_after_answer = Some(node);
+            self.report.count(what);
+        }
+    }
+
     /// Lets the power fail that a node was to lose after its next answer while something is being written: in half of
     /// the cases that of all machines.
     pub(super) fn fail_after_answer(&mut self, node: usize) {
@@ -68,6 +85,11 @@ impl World {
             self.erase(node);
             self.start_later(node, 60);
             self.report.count("stores lost when a peer had missed writes");
+            if self.trouble.rng.u8(..3) == 0 {
+                // Writes that the lost store has confirmed wait for the peer until the new store is known.
+                let time = Duration::from_millis(100) + self.trouble.up_to(1_000);
+                return self.after(time, Event::Mend(Mend::Cuts(cuts.to_vec())));
+            }
             // Otherwise the peer would get at once what waits in its connections.
             for from in (0..self.options.node_count).filter(|it| *it != peer) {
                 self.break_links((from, peer), Duration::from_millis(200));

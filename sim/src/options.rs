@@ -134,6 +134,8 @@ pub struct Options {
     pub is_upgraded: bool,
     /// True when nodes often have other addresses after a restart.
     pub has_moves: bool,
+    /// True when the nodes are in three zones.
+    pub has_zones: bool,
     /// Number of clients.
     pub client_count: usize,
     /// Number of keys.
@@ -217,6 +219,7 @@ impl Options {
             is_aimed: false,
             is_upgraded: false,
             has_moves: false,
+            has_zones: false,
             client_count: rng.usize(1..=8),
             key_count,
             change_percent: 50,
@@ -256,6 +259,8 @@ impl Options {
         self.draw_roll_backs();
         self.draw_afterlife();
         self.draw_moves();
+        // The previous protocol moves slots without regard to zones.
+        self.has_zones = !self.is_upgraded && stream(self.seed, "zones").u8(..3) == 0;
     }
 
     /// A failed log needs a restart, which may lose the only copy of the last interval.
@@ -298,9 +303,7 @@ impl Options {
             let every = Duration::from_millis(rng.u64(min..max));
             (rng.u8(..8) < of_eight && has_logs).then_some(every)
         };
-        // The last of two members may leave when only it knows that it may: then nobody else can agree on anything.
-        let is_pair = self.node_count < 3 && self.faults.change.is_some();
-        self.faults.power_cut = every(3, 50, 3_000).filter(|_| !is_pair);
+        self.faults.power_cut = every(3, 50, 3_000);
         self.faults.missed = every(2, 300, 3_000).filter(|_| self.replica_count > 2);
         self.faults.backup = every(2, 300, 3_000);
     }

@@ -51,6 +51,7 @@ pub(super) struct Start {
     pub(super) sync_log_bytes: usize,
     pub(super) mail: MailOptions,
     pub(super) seed: u64,
+    pub(super) is_newcomer: bool,
 }
 
 /// The largest numbers of items held at one time.
@@ -101,6 +102,10 @@ pub(super) struct Process {
     effects: Vec<Effect>,
     for_member: VecDeque<Told>,
     pub(super) most: Held,
+    /// True when the node has left the cluster, and its program would end.
+    pub(super) has_left: bool,
+    /// True when its stores were opened with a token key of their own.
+    is_newcomer: bool,
 }
 
 impl Process {
@@ -149,6 +154,8 @@ impl Process {
             effects: Vec::new(),
             for_member: VecDeque::new(),
             most: Held::default(),
+            has_left: false,
+            is_newcomer: start.is_newcomer,
         }
     }
 
@@ -342,10 +349,13 @@ impl Process {
                     Effect::Flushed { asked, result }
                 }
                 member::Output::Rejected(_, Refusal::Outdated) => Effect::Outdated,
+                member::Output::Left => {
+                    self.has_left = true;
+                    continue;
+                }
                 member::Output::Changed(_)
                 | member::Output::Forgotten(_)
                 | member::Output::Lost
-                | member::Output::Left
                 | member::Output::Conflict(_)
                 | member::Output::Rejected(..) => continue,
             };
@@ -514,6 +524,11 @@ impl Process {
         match item {
             Item::Mail(mail) => self.core_mut(core).take(now, mail),
             Item::State(state) => {
+                if self.is_newcomer && self.cores[core].state().is_none() {
+                    for (_, store) in self.cores[core].stores_mut() {
+                        assert!(store.rekey(state.placement.token_key()), "a newcomer has keys");
+                    }
+                }
                 self.core_mut(core).on_state(now, *state);
                 self.drain_core(core);
                 return self.tell_failing(now, core);
@@ -610,14 +625,15 @@ impl Process {
                 CoreEffect::Settled(settled) => {
                     self.for_member.push_back(Told::Settled { core, settled });
                 }
-                CoreEffect::Replied { tag, reply } => {
-                    self.effects.push(Effect::Ended { tag, end: End::Replied(reply) });
-                }
-                CoreEffect::Called { tag, result } => {
-                    self.effects.push(Effect::Ended { tag, end: End::Called(result) });
-                }
+                CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
+                CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),
             }
         }
+    }
+
+    fn end(&mut self, core: usize, tag: u64, end: End) {
+        let epoch = self.cores[core].coordinator().view().map_or(0, |view| view.topology.epoch);
+        self.effects.push(Effect::Ended { tag, end, epoch });
     }
 
     fn reply_frame(&mut self, link: u32) -> &mut Frame {

@@ -46,10 +46,14 @@ pub enum Feature {
     RollBack,
     Outage,
     Moves,
+    PowerCut,
+    Missed,
+    Backup,
+    Zones,
 }
 
 impl Feature {
-    const ALL: [Self; 30] = [
+    const ALL: [Self; 34] = [
         Self::Crash,
         Self::Bounce,
         Self::Erase,
@@ -80,6 +84,10 @@ impl Feature {
         Self::RollBack,
         Self::Outage,
         Self::Moves,
+        Self::PowerCut,
+        Self::Missed,
+        Self::Backup,
+        Self::Zones,
     ];
 
     /// The name of the feature on a command line.
@@ -118,6 +126,10 @@ impl Feature {
             Self::Change => faults.change = None,
             Self::RollBack => faults.roll_back = None,
             Self::Outage => faults.outage = None,
+            Self::PowerCut => faults.power_cut = None,
+            Self::Missed => faults.missed = None,
+            Self::Backup => faults.backup = None,
+            Self::Zones => options.has_zones = false,
             Self::Moves => options.has_moves = false,
             Self::Mail => (options.mail.delay_max, options.mail.capacity) = (Duration::ZERO, 1_024),
         }

@@ -3,13 +3,20 @@
 use std::time::Duration;
 
 use gridkv::simulation::range_of;
-use gridkv_cluster::WallTime;
+use gridkv_cluster::{TokenKey, WallTime};
 use gridkv_storage::disk::{SharedRoom, SimulatedDisk};
 use gridkv_storage::file::{FileStorage, OpenFailure, Setup, ShardCopy};
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
 
-/// Number of a shard, and number of shards of its node.
-pub(super) type Shard = (u16, u16);
+/// A shard of a node.
+#[derive(Clone, Copy)]
+pub(super) struct Shard {
+    pub(super) index: u16,
+    /// Number of shards of its node.
+    pub(super) count: u16,
+    /// True for the token key of a node that has joined no cluster yet.
+    pub(super) has_own_key: bool,
+}
 
 /// Size of a log file, in bytes.
 const SEGMENT_BYTES: u32 = 1 << 17;
@@ -51,9 +58,13 @@ fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
     }
 }
 
-fn options((index, count): Shard, seed: u64) -> Options {
+fn options(Shard { index, count, has_own_key }: Shard, seed: u64) -> Options {
     Options {
-        token_key: crate::token_key(),
+        token_key: if has_own_key {
+            TokenKey::new([8; TokenKey::BYTES])
+        } else {
+            crate::token_key()
+        },
         range: range_of(index, count),
         disk: None,
         memory_bytes_max: None,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::replication::Standing;
 use gridkv_storage::disk::SimulatedDisk;
 
 use super::event::Event;
@@ -43,6 +44,9 @@ impl World {
         }
         let it = &mut self.nodes[node];
         let Some(process) = &it.process else { return };
+        if process.member.state().is_some_and(|state| state.standing != Standing::Frozen) {
+            it.served_at = self.now;
+        }
         let is_failed = process.has_failed();
         let is_busy = it.disks.iter().any(|disk| disk.under_way_count() > 0);
         let step = is_busy.then(|| self.now + self.options.disk_step);

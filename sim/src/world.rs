@@ -34,6 +34,7 @@ use super::life::new_disks;
 use super::network::{Network, Sent, USER_TIMEOUT, first_address};
 use super::options::{Backend, Options};
 use super::process::{Port, Process};
+use super::properties::quorums_count_present_answers;
 use super::properties::watch::Watch;
 use super::report::Report;
 use super::stream::stream;
@@ -75,6 +76,8 @@ pub(super) struct Node {
     pub(super) wake_at: Option<Instant>,
     /// Time of its next work, as of its last turn.
     pub(super) due_at: Option<Instant>,
+    /// Time of its last turn in which it took writes.
+    pub(super) served_at: Instant,
     /// Number of turns in a row after which work was still due.
     pub(super) late_count: u32,
     /// True when its start is scheduled.
@@ -269,6 +272,9 @@ impl World {
                 let request = Request::decode(bytes).expect("it was encoded here");
                 assert!(request.since() <= *version, "n{to} cannot read {request:?}");
                 self.trace.say(self.now, || format!("n{to} <- n{from} {request:?}"));
+                if let Request::Accept { base, .. } = &request {
+                    self.watch.voted.extend([from, to].map(|node| (base.epoch + 1, node)));
+                }
                 process.on_request(now, from, request);
             }
             Control::Answer(bytes) => {
@@ -348,6 +354,7 @@ impl World {
                 self.trace.say(self.now, || format!("n{to} <- n{from} {text}"));
             }
         }
+        self.tap(ends, &frame.messages);
         let now = self.node_now(to);
         let remote = (self.nodes[from].id(from), *wall);
         let process = self.nodes[to].process.as_mut().expect("it was looked at");
@@ -356,6 +363,7 @@ impl World {
             process.on_asked(now, way, remote, frame);
         } else {
             process.on_replied(now, ends.0.1, remote, frame);
+            self.end_tap(to);
         }
         self.turn(to);
     }
@@ -497,9 +505,10 @@ impl World {
                     self.put(ends, 1, now, frame);
                 }
             }
-            Effect::Ended { tag, end } => {
+            Effect::Ended { tag, end, epoch } => {
                 self.trace.say(self.now, || format!("n{node} ends {tag} {end:?}"));
                 if let Some(index) = self.ledger.end(tag, self.now, end) {
+                    quorums_count_present_answers(self, index, epoch);
                     self.on_ended(index);
                 }
             }
@@ -596,6 +605,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         backlog: Vec::new(),
         wake_at: None,
         due_at: None,
+        served_at: Instant::ZERO,
         late_count: 0,
         is_starting: false,
         is_doomed: false,

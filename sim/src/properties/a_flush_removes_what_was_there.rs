@@ -9,15 +9,17 @@ use crate::world::World;
 
 pub(super) fn a_flush_removes_what_was_there(world: &mut World) {
     let majority = usize::from(world.options.replica_count) / 2 + 1;
-    let flushes: Vec<_> = world
-        .watch
-        .flushes
-        .iter()
-        .filter_map(|it| Some((it.begun, world.known_to_all(it.done()?.1.0)?)))
-        .collect();
+    let flushes: Vec<_> =
+        world.watch.flushes.iter().filter_map(|it| Some((it.begun, it.done()?.1.0))).collect();
     let mut checked = 0;
-    for (begun, known) in flushes {
+    for (begun, epoch) in flushes {
+        let Some(known) = world.known_to_all(epoch) else { continue };
         for key in 0..world.options.key_count {
+            if world.may_outlive_flush(key, epoch, begun) {
+                world.report.count("flushed keys that a silent majority has served");
+                continue;
+            }
+            world.report.count("checked: flushed keys");
             let operations = operations_on(world, key);
             let is_gone = |it: &&&Operation| {
                 let is_before = it.completed.is_some_and(|at| at < begun);

@@ -23,7 +23,7 @@ pub(super) fn backups_have_what_was_there(world: &mut World) {
                     |it: &&&Operation| it.written() == Some(*version) && it.invoked > backup.ended;
                 let late = operations.iter().find(is_late);
                 assert!(late.is_none() && version.timestamp <= backup.cut, "it is newer: {late:?}");
-                // Some changes share a version, so only reads tell the value.
+                // Only reads tell the value of each kind of write.
                 let seen = operations.iter().filter_map(|it| match &it.ending {
                     Ending::Found(Some((its, Some(seen)))) if its == version => Some(seen),
                     _ => None,

@@ -1,6 +1,7 @@
 //! The observations of a key that was only used at level linearizable match those of a single
 //! register. A flush takes effect on each key once, after its request and before all nodes have its
-//! topology. One without a reply may leave keys as they are.
+//! topology. One without a reply may leave keys as they are, and so may one of which most replicas of
+//! the key hear late.
 
 use super::watch::Removal;
 use super::{is_kept, operations_on};
@@ -10,7 +11,6 @@ use crate::world::World;
 use gridkv_cluster::replication::Level;
 
 pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
-    let flushes = flushes(world);
     // A node with a wrong clock may expire keys at any time if it has their only copies.
     let is_wild = world.options.faults.wild_jump.is_some();
     let drift_max = (!is_wild).then_some(world.options.drift_max);
@@ -23,6 +23,7 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
         let mut agreed: Vec<&Operation> =
             operations.into_iter().filter(|it| it.level == Level::Linearizable).collect();
         let Some(first) = agreed.first().copied() else { continue };
+        let flushes = flushes(world, key);
         agreed.extend(&flushes);
         if !is_kept(world, first, usize::from(world.options.replica_count) / 2 + 1) {
             continue;
@@ -48,13 +49,15 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
 }
 
 /// All flushes, as operations of one key.
-pub(crate) fn flushes(world: &World) -> Vec<Operation> {
+pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
     let flush = |removal: Removal| {
-        let completed = removal.known.filter(|_| removal.replied.is_some());
+        let is_sure = removal.replied.is_some()
+            && !world.may_outlive_flush(key, removal.epoch, removal.begun);
+        let completed = removal.known.filter(|_| is_sure);
         Operation {
             client: usize::MAX,
             node: 0,
-            key: 0,
+            key,
             kind: Kind::Flush,
             level: Level::Linearizable,
             needed: 0,

@@ -2,12 +2,17 @@
 
 pub mod a_flush_removes_what_was_there;
 pub mod a_refused_flush_never_happens;
+pub mod a_version_names_one_value;
 pub mod acknowledged_writes_survive;
 pub mod backups_have_what_was_there;
 pub mod changes_of_members_end;
+pub mod deletions_outlast_late_writes;
 pub mod increments_add_up;
 pub mod linearizable_keys_have_linearizable_histories;
+pub mod members_that_are_behind_do_not_vote;
 pub mod memory_stays_bounded;
+pub mod moves_keep_zones_apart;
+pub mod new_voters_have_a_say;
 pub mod no_flush_removes_what_came_after_it;
 pub mod nobody_reachable_is_dead_for_ever;
 pub mod nodes_agree_on_the_ring_after_healing;
@@ -16,7 +21,11 @@ pub mod nothing_deleted_comes_back;
 pub mod one_topology_an_epoch;
 pub mod operations_end;
 pub mod quorum_reads_see_acknowledged_writes;
+pub mod quorums_count_present_answers;
+pub mod refused_copies_stay_missed;
 pub mod replicas_converge_after_healing;
+pub mod replicas_keep_what_they_confirm;
+mod tap;
 pub(super) mod watch;
 pub mod what_is_dead_is_forgotten;
 pub mod what_was_not_applied_is_never_seen;
@@ -25,9 +34,13 @@ use gridkv_cluster::Version;
 use gridkv_cluster::replication::Level;
 
 pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
+use self::members_that_are_behind_do_not_vote::members_that_are_behind_do_not_vote;
+pub(super) use self::quorums_count_present_answers::quorums_count_present_answers;
+use self::refused_copies_stay_missed::refused_copies_stay_missed;
 pub(super) use self::replicas_converge_after_healing::replicas_are_equal_unread;
+pub(super) use self::replicas_keep_what_they_confirm::replicas_keep_what_they_confirm;
 pub(super) use self::what_is_dead_is_forgotten::what_is_dead_is_forgotten;
-use super::clients::key_of;
+use super::clients::token_of_key;
 use super::history::{Ending, Kind, Operation};
 use super::world::World;
 
@@ -43,6 +56,7 @@ pub(super) fn is_well(world: &World) -> Result<(), String> {
 /// Checks a run at its end.
 pub(super) fn check(world: &mut World) {
     what_was_not_applied_is_never_seen::what_was_not_applied_is_never_seen(world);
+    a_version_names_one_value::a_version_names_one_value(world);
     quorum_reads_see_acknowledged_writes::quorum_reads_see_acknowledged_writes(world);
     acknowledged_writes_survive::acknowledged_writes_survive(world);
     nothing_deleted_comes_back::nothing_deleted_comes_back(world);
@@ -87,7 +101,7 @@ fn forgotten(world: &World, operations: &[&Operation]) -> Version {
 /// True when at most so many of a key's replicas lacked data at one time, since the operation
 /// began, that at least one of `needed` replicas still has its record.
 fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
-    let token = crate::token_of(&key_of(operation.key));
+    let token = token_of_key(operation.key);
     // A cluster that was found empty may have admitted others since, so all nodes count that ever
     // stored the key.
     let placements = &world.watch.placements;

@@ -1,16 +1,20 @@
 //! Observations made while a run goes on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{Instant, NodeId, Version};
 
+use super::tap::Tap;
+use crate::clients::token_of_key;
 use crate::event::Event;
+use crate::history::Operation;
 use crate::process::Held;
-use crate::world::World;
+use crate::world::{World, node_of};
 
 /// The observations so far.
 #[derive(Default)]
@@ -20,9 +24,20 @@ pub(crate) struct Watch {
     /// All requests to remove everything, in the order of their times.
     pub(super) flushes: Vec<Flush>,
     /// For each node: the times at which it first had each epoch, or a later one.
-    installs: BTreeMap<usize, Vec<(u64, Instant)>>,
+    installs: BTreeMap<usize, Vec<Install>>,
+    /// The nodes that have sent or got a request to accept a topology, after its epoch.
+    pub(crate) voted: BTreeSet<(u64, usize)>,
+    pub(super) tap: Tap,
     /// The largest numbers of items that a process has held.
     pub(super) most: Held,
+}
+
+/// The arrival of a topology at a node.
+struct Install {
+    epoch: u64,
+    at: Instant,
+    /// The last time before it at which the node took writes.
+    served_at: Instant,
 }
 
 /// A request to remove everything.
@@ -54,6 +69,7 @@ impl Flush {
 
 /// A topology that has removed everything.
 pub(super) struct Removal {
+    pub(super) epoch: u64,
     /// The earliest time at which it may have taken effect.
     pub(super) begun: Instant,
     /// Time of the reply to the request that it was for; `None` without a reply: then some keys may have lost
@@ -75,9 +91,12 @@ impl Watch {
 
 impl Watch {
     /// Time at which a node first had an epoch, or a later one.
-    fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
-        let installs = self.installs.get(&node)?;
-        installs.iter().find(|(its, _)| *its >= epoch).map(|(_, at)| *at)
+    pub(super) fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
+        self.install(node, epoch).map(|it| it.at)
+    }
+
+    fn install(&self, node: usize, epoch: u64) -> Option<&Install> {
+        self.installs.get(&node)?.iter().find(|it| it.epoch >= epoch)
     }
 }
 
@@ -86,6 +105,26 @@ impl World {
     pub(super) fn known_to_all(&self, epoch: u64) -> Option<Instant> {
         let mut known = self.running().map(|(node, _)| self.watch.installed(node, epoch));
         known.try_fold(Instant::ZERO, |all, it| Some(all.max(it?)))
+    }
+
+    /// True when a key may have gone on from its old value beside the flush of `epoch`, which was `begun` then: most of
+    /// its replicas were silent, and served an agreed operation on it when clocks may have passed the cut. This is the
+    /// one exception that `consistency.md` makes.
+    pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, begun: Instant) -> bool {
+        // With silent members the cut is ahead by the drift, and two clocks differ by two thirds of that.
+        let passed = begun + self.options.drift_max / 3;
+        let replicas = self.watch.placements[&epoch].set(token_of_key(key)).present();
+        let served_until = |replica: &NodeId| {
+            let node = node_of(self.watch.topologies[&epoch].by_node(*replica)?.id());
+            Some(self.watch.install(node, epoch)?.served_at + self.options.mail.delay_max)
+        };
+        let is_served = |it: &Operation| {
+            let silent = replicas.iter().filter_map(served_until);
+            let silent = silent.filter(|until| *until >= passed.max(it.invoked));
+            it.completed.is_none_or(|at| at >= passed) && silent.count() * 2 > replicas.len()
+        };
+        let operations = self.ledger.operations.iter();
+        operations.filter(|it| it.key == key && it.level == Level::Linearizable).any(is_served)
     }
 
     /// The removals of everything, in order. A node removes nothing before it has the topology that says
@@ -110,6 +149,7 @@ impl World {
             let begun = begun.or_else(|| by_it.map(|it| it.begun).min());
             let moment = self.options.mail.delay_max + Duration::from_millis(1);
             removals.push(Removal {
+                epoch: *epoch,
                 begun: begun.expect("somebody has asked for it"),
                 replied: done.filter_map(|it| Some(it.done()?.0)).min(),
                 known: self.known_to_all(*epoch).map(|at| at + moment),
@@ -124,10 +164,19 @@ impl World {
         self.trace.say(self.now, || format!("n{node} installs {topology:?}"));
         self.report.count("topologies installed");
         super::a_refused_flush_never_happens::a_refused_flush_never_happens(&self.watch, topology);
+        if !self.watch.topologies.contains_key(&topology.epoch) {
+            super::deletions_outlast_late_writes::deletions_outlast_late_writes(
+                &self.watch,
+                topology,
+            );
+            super::moves_keep_zones_apart::moves_keep_zones_apart(topology);
+            super::new_voters_have_a_say::new_voters_have_a_say(&self.watch, topology);
+        }
         super::one_topology_an_epoch::one_topology_an_epoch(&mut self.watch, topology);
         let installs = self.watch.installs.entry(node).or_default();
-        if installs.last().is_none_or(|(epoch, _)| *epoch < topology.epoch) {
-            installs.push((topology.epoch, self.now));
+        if installs.last().is_none_or(|last| last.epoch < topology.epoch) {
+            let served_at = self.nodes[node].served_at;
+            installs.push(Install { epoch: topology.epoch, at: self.now, served_at });
         }
         let placements = &mut self.watch.placements;
         placements.entry(topology.epoch).or_insert_with(|| Placement::new(topology));

@@ -1,0 +1,20 @@
+//! All clients that are told one version of a key are told one value. A compare-and-set relies on that.
+
+use std::collections::BTreeMap;
+
+use crate::history::{Ending, Kind};
+use crate::world::World;
+
+pub(super) fn a_version_names_one_value(world: &mut World) {
+    let mut known = BTreeMap::new();
+    for operation in &world.ledger.operations {
+        let (version, value) = match (operation.kind, &operation.ending) {
+            (Kind::Read, Ending::Found(Some((version, Some(value))))) => (version, value),
+            (Kind::Write, Ending::Acknowledged(Some(version))) => (version, &operation.value),
+            _ => continue,
+        };
+        let (first, by) = *known.entry((operation.key, version)).or_insert((value, operation));
+        assert!(first == value, "one version has two values:\n{by:?}\n{operation:?}");
+    }
+    world.report.add("checked: versions", known.len() as u64);
+}

@@ -1,0 +1,48 @@
+//! A read or a write succeeds only with enough answers that still hold, as far as its coordinator can know: none of a
+//! store that was lost since, and for a read none from before the replicas of the key have changed.
+
+use std::collections::BTreeSet;
+
+use gridkv_cluster::replication::Level;
+use gridkv_cluster::wire::message::AskKind;
+
+use super::tap::Asked;
+use crate::clients::token_of_key;
+use crate::history::{Ending, Kind};
+use crate::world::World;
+
+/// Checks an operation that has just ended at a coordinator with the topology of `epoch`.
+pub(crate) fn quorums_count_present_answers(world: &mut World, index: usize, epoch: u64) {
+    let (operation, watch) = (&world.ledger.operations[index], &world.watch);
+    let kind = match (operation.kind, &operation.ending) {
+        (Kind::Read, Ending::Found(_)) => AskKind::Read,
+        // A write that has expired when it begins is an agreed deletion.
+        (Kind::Write, Ending::Acknowledged(_)) if operation.expires_at.is_none() => AskKind::Write,
+        _ => return,
+    };
+    if !world.trouble.is_on() || !matches!(operation.level, Level::Quorum | Level::All) {
+        return;
+    }
+    let set = watch.placements[&epoch].set(token_of_key(operation.key));
+    let member = |node: usize| watch.topologies[&epoch].member(world.nodes[node].id(node));
+    let holds = |it: &&Asked| {
+        let is_lost = it.run < world.nodes[it.replica].run
+            && member(it.replica).is_some_and(|member| member.store > it.store);
+        let is_current = kind == AskKind::Write || it.ask.epoch >= set.since();
+        it.ask.kind == kind && it.at >= operation.invoked && is_current && !is_lost
+    };
+    let answers = watch.tap.answered.get(&(operation.node, operation.key)).into_iter().flatten();
+    let mut replicas: BTreeSet<usize> = answers.filter(holds).map(|it| it.replica).collect();
+    // The coordinator asks its own replica without a link.
+    if member(operation.node).is_some_and(|it| set.nodes().contains(&it.node())) {
+        replicas.insert(operation.node);
+    }
+    let count = set.present().len();
+    let needed =
+        operation.needed.min(if operation.level == Level::All { count } else { count / 2 + 1 });
+    assert!(
+        replicas.len() >= needed,
+        "a quorum counts stale answers: only {replicas:?} hold: {operation:?}"
+    );
+    world.report.count("checked: quorums");
+}

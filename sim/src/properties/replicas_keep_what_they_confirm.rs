@@ -1,0 +1,42 @@
+//! A replica that has confirmed a write has that version or a newer one after a crash, before any peer has helped it.
+
+use gridkv::simulation::range_of;
+use gridkv_storage::Storage;
+
+use crate::clients::{key_of, token_of_key};
+use crate::world::World;
+
+/// Checks the stores of a node that were just opened.
+pub(crate) fn replicas_keep_what_they_confirm(
+    world: &mut World,
+    node: usize,
+    stores: &mut [Box<dyn Storage>],
+) {
+    let confirmed = world.watch.tap.confirmed.extract_if((node, 0)..(node + 1, 0), |_, _| true);
+    let confirmed: Vec<_> = confirmed.map(|(_, write)| write).collect();
+    let (it, watch) = (&world.nodes[node], &world.watch);
+    let Some((own, newest)) = it.own.zip(watch.topologies.values().next_back()) else { return };
+    if it.is_set_back || it.is_rotten || it.disks.iter().any(|it| it.faults().read_failure > 0.0) {
+        return;
+    }
+    let forgotten = newest.cleared().max(newest.collection.collected());
+    let shard_count = world.options.layouts[node].shards;
+    for write in
+        confirmed.iter().filter(|write| write.store == it.store && write.version > forgotten)
+    {
+        let token = token_of_key(write.key);
+        let mut placements = watch.placements.range(write.ask.epoch..);
+        if !placements.all(|(_, placement)| placement.replicas(token).contains(&own)) {
+            continue;
+        }
+        let shard = (0..shard_count).position(|shard| range_of(shard, shard_count).contains(token));
+        let store = &mut stores[shard.expect("each token has a shard")];
+        if let Ok(kept) = store.accepted(token, &key_of(write.key)).version() {
+            assert!(
+                kept >= write.version,
+                "a replica has lost what it confirmed: {kept:?}, {write:?}"
+            );
+            world.report.count("checked: confirmations after crashes");
+        }
+    }
+}

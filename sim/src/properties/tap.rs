@@ -1,0 +1,110 @@
+//! A tap on the links between nodes: it pairs each reply with its request while faults go on.
+//!
+//! Many faults of a replica reach a client only together with two or three others, once in millions of runs. The tap
+//! lets properties hold each single answer against its sender.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gridkv_cluster::wire::message::{self, Ask, AskKind, Message, Reply, ReplyKind, RequestId};
+use gridkv_cluster::{Instant, Mutation, Version};
+
+use super::{members_that_are_behind_do_not_vote, refused_copies_stay_missed};
+use crate::clients::number_of;
+use crate::process::Port;
+use crate::world::World;
+
+/// A request about a key, and the replica as it was when the request arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asked {
+    pub(super) ask: Ask,
+    pub(super) key: usize,
+    pub(super) version: Version,
+    pub(super) at: Instant,
+    pub(super) replica: usize,
+    pub(super) run: u64,
+    pub(super) store: u64,
+    /// Epoch of the replica's topology; 0 without one.
+    pub(super) installed: u64,
+}
+
+/// The requests and answers so far.
+#[derive(Default)]
+pub(crate) struct Tap {
+    asked: BTreeMap<(Port, Port, RequestId), Asked>,
+    /// Reads and writes that replicas have answered, by coordinator and key.
+    pub(super) answered: BTreeMap<(usize, usize), Vec<Asked>>,
+    /// The newest write that a replica has confirmed, by replica and key.
+    pub(super) confirmed: BTreeMap<(usize, usize), Asked>,
+    /// The newest version that a replica was sent, by replica and key.
+    newest: BTreeMap<(usize, usize), Version>,
+    /// Missed writes that a peer refuses in the present frame.
+    refused: Vec<Asked>,
+    /// The peers that have answered a comparison, by node and store.
+    pub(super) compared: BTreeMap<(usize, u64), BTreeSet<usize>>,
+}
+
+impl World {
+    /// Notes the messages of a frame that is about to be delivered.
+    pub(crate) fn tap(&mut self, ends: (Port, Port), messages: &[u8]) {
+        if !self.trouble.is_on() {
+            return;
+        }
+        for message in message::read(messages).flatten() {
+            match message {
+                Message::Ask(ask, mutation) => self.tap_request(ends, ask, &mutation),
+                Message::Reply(reply, _) => self.tap_reply(ends, reply),
+            }
+        }
+    }
+
+    fn tap_request(&mut self, (from, to): (Port, Port), ask: Ask, mutation: &Mutation<'_>) {
+        let Some(key) = number_of(mutation.key) else { return };
+        let (replica, version, node) = (to.0, mutation.version, &self.nodes[to.0]);
+        let topology = node.process.as_ref().and_then(|process| process.topology());
+        let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
+        let asked = Asked { ask, key, version, at: self.now, replica, run, store, installed };
+        self.watch.tap.asked.insert((from, to, ask.request), asked);
+        if ask.kind == AskKind::Write {
+            let newest = self.watch.tap.newest.entry((replica, key)).or_default();
+            *newest = version.max(*newest);
+            if version < *newest {
+                self.aim_power_cut(replica);
+            }
+        }
+    }
+
+    fn tap_reply(&mut self, (from, to): (Port, Port), reply: Reply) {
+        let tap = &mut self.watch.tap;
+        if matches!(reply.kind, ReplyKind::Compared { .. }) {
+            tap.compared.entry((from.0, self.nodes[from.0].store)).or_default().insert(to.0);
+        }
+        let Some(asked) = tap.asked.get(&(from, to, reply.request)).copied() else { return };
+        if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Found { .. }) {
+            tap.answered.entry((from.0, asked.key)).or_default().push(asked);
+        }
+        if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Accepted) {
+            let known = tap.confirmed.entry((asked.replica, asked.key)).or_insert(asked);
+            if known.version < asked.version {
+                *known = asked;
+            }
+        }
+        match reply.kind {
+            ReplyKind::Found { .. } | ReplyKind::Promised { .. } | ReplyKind::Accepted => {
+                members_that_are_behind_do_not_vote(self, &asked);
+            }
+            ReplyKind::Refused { .. }
+                if asked.ask.kind == AskKind::Repair && reply.request != 0 =>
+            {
+                self.watch.tap.refused.push(asked);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks what a coordinator has made of the frame that was tapped last.
+    pub(crate) fn end_tap(&mut self, coordinator: usize) {
+        for asked in std::mem::take(&mut self.watch.tap.refused) {
+            refused_copies_stay_missed(self, coordinator, &asked);
+        }
+    }
+}
