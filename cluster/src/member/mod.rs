@@ -192,6 +192,8 @@ pub struct State {
     pub stopping: BTreeSet<NodeId>,
     /// The state of this node's copies.
     pub standing: Standing,
+    /// True when an earlier process of this node was in the cluster.
+    pub has_restarted: bool,
 }
 
 /// The membership machine of one node.
@@ -462,24 +464,6 @@ impl Member {
         }
     }
 
-    fn on_seeds(&mut self, now: Now, seeds: Vec<SocketAddr>) {
-        self.tell_agreement(now, agreement::Input::Seeds(seeds));
-        self.new_members = Some(self.others());
-    }
-
-    /// Addresses where other nodes may be: those of members, before and after they have moved, and seeds.
-    fn others(&self) -> Vec<SocketAddr> {
-        let own = self.agreement.own();
-        let present = self.state.as_ref().map(|state| &state.topology);
-        let members = present.into_iter().chain(&self.agreed).flat_map(|it| &it.members);
-        let members = members.map(|member| member.address);
-        let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
-        others.sort_unstable();
-        others.dedup();
-        others.retain(|address| *address != own.member.address && !is_nowhere(*address));
-        others
-    }
-
     fn handle_timeout(&mut self, now: Now) {
         if self.swim_due.is_some_and(|at| at <= now.at) {
             self.tell_swim(now, swim::Input::Timeout);
@@ -655,12 +639,14 @@ impl Member {
         let stopping = topology.members.iter().filter(|member| has_left(member.id()));
         let alive = topology.members.iter().filter(|member| is_alive(member.id()));
         let suspected = alive.clone().filter(|member| is_suspected(member.id()));
+        let standing = self.standing(&topology);
         let state = State {
             own: topology.member(self.agreement.own().member.id()).map(topology::Member::node),
             suspected: suspected.map(topology::Member::node).collect(),
             alive: alive.map(topology::Member::node).collect(),
             stopping: stopping.map(topology::Member::node).collect(),
-            standing: self.standing(&topology),
+            standing,
+            has_restarted: self.agreement.has_restarted() || standing == Standing::Empty,
             topology,
             placement,
         };

@@ -21,7 +21,7 @@ use crate::model::MemberId;
 use crate::swim;
 use crate::time::Now;
 use crate::topology::endpoint::Endpoint;
-use crate::topology::{self, Topology, is_nowhere, nowhere};
+use crate::topology::{self, Topology, agreement, is_nowhere, nowhere};
 
 /// News about the addresses of members.
 #[derive(Debug, Default)]
@@ -118,6 +118,24 @@ impl Member {
         if let (Some(topology), Some(placement)) = (self.present_topology(), placement) {
             self.tell(now, topology, placement);
         }
+    }
+
+    pub(super) fn on_seeds(&mut self, now: Now, seeds: Vec<SocketAddr>) {
+        self.tell_agreement(now, agreement::Input::Seeds(seeds));
+        self.new_members = Some(self.others());
+    }
+
+    /// Addresses where other nodes may be: those of members, before and after they have moved, and seeds.
+    pub(super) fn others(&self) -> Vec<SocketAddr> {
+        let own = self.agreement.own();
+        let present = self.state.as_ref().map(|state| &state.topology);
+        let members = present.into_iter().chain(&self.agreed).flat_map(|it| &it.members);
+        let members = members.map(|member| member.address);
+        let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
+        others.sort_unstable();
+        others.dedup();
+        others.retain(|address| *address != own.member.address && !is_nowhere(*address));
+        others
     }
 
     fn present_topology(&mut self) -> Option<Arc<Topology>> {

@@ -75,6 +75,8 @@ pub struct View {
     pub suspected: BTreeSet<NodeId>,
     /// True when this node's own replicas answer reads; otherwise other nodes are asked.
     pub serves: bool,
+    /// True when an earlier process of this member may have given out versions.
+    pub has_restarted: bool,
 }
 
 impl View {
@@ -84,7 +86,7 @@ impl View {
         assert_eq!(topology.epoch(), placement.epoch());
         let reachable = topology.members.iter().map(crate::topology::Member::node).collect();
         let suspected = BTreeSet::new();
-        Self { topology, placement, own, reachable, suspected, serves: true }
+        Self { topology, placement, own, reachable, suspected, serves: true, has_restarted: false }
     }
 
     /// The epoch of the topology.

@@ -362,6 +362,7 @@ mod tests {
             alive: BTreeSet::new(),
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),
+            has_restarted: false,
             standing: Standing::Serving,
         };
         Leaders::new(&told, heard.iter().copied().map(NodeId).collect())

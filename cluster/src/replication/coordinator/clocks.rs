@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use super::super::op::{Common, OpId, Outcome, Why};
 use super::ops::{Entry, Waiting};
-use super::{Coordinator, Output, request_of};
+use super::{Coordinator, Output, View, request_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::{Instant, Now, WallTime};
 use crate::topology::Member;
@@ -97,8 +97,9 @@ impl Coordinator {
     }
 
     /// Starts the quiet time when the cluster is first known; later calls change nothing.
-    pub(super) fn begin_quiet(&mut self, now: Now) {
-        let has_past = self.clock.latest() > Timestamp::ZERO;
+    pub(super) fn begin_quiet(&mut self, now: Now, view: &View) {
+        // An empty store proves nothing: it may be in memory, or keep none of the keys that were written.
+        let has_past = view.has_restarted || self.clock.latest() > Timestamp::ZERO;
         if self.clocks.quiet_until.is_none() {
             let quiet = if has_past { self.config.drift_max * 2 } else { Duration::ZERO };
             self.clocks.quiet_until = Some(now.at + quiet);

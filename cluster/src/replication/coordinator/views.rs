@@ -22,7 +22,7 @@ impl Coordinator {
     pub fn on_view(&mut self, now: Now, view: View) {
         self.assert_drained();
         if view.own.is_some() {
-            self.begin_quiet(now);
+            self.begin_quiet(now, &view);
         }
         // New writes must be newer than everything that was removed.
         self.clock.pass(view.topology.cleared().timestamp);

@@ -206,3 +206,16 @@ fn the_clock_of_a_member_that_is_gone_for_good_is_not_waited_for() {
     assert_eq!(script.last().1.kind, AskKind::Write, "two of three");
     assert!(!script.ends.contains_key(&write));
 }
+
+/// A node that keeps no copy of a key has coordinated its writes all the same.
+#[test]
+fn restart_with_empty_stores_is_quiet_too() {
+    let view = View::clone(Script::new(3).coordinator.view().unwrap());
+    let mut script = Script::empty();
+    script.coordinator.on_view(script.now(), View { has_restarted: true, ..view });
+    script.drain();
+    let trouble = |script: &Script| script.coordinator.clock_trouble(script.now());
+    assert_eq!(trouble(&script), Some(Why::ClocksUnheard));
+    script.run_for(CONFIG.drift_max * 2);
+    assert_eq!(trouble(&script), None);
+}

@@ -57,7 +57,7 @@ impl Script {
         script
     }
 
-    fn empty() -> Self {
+    pub(super) fn empty() -> Self {
         let clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
         Self {
             coordinator: Coordinator::new(CONFIG, clock, 1),
@@ -120,7 +120,7 @@ impl Script {
     }
 
     /// Executes the coordinator's outputs. A change appends its letter.
-    fn drain(&mut self) {
+    pub(super) fn drain(&mut self) {
         let now = self.now();
         let mut outputs = VecDeque::new();
         loop {

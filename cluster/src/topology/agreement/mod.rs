@@ -183,6 +183,7 @@ pub struct Agreement {
     must_freeze: bool,
     /// Set while writes are not taken.
     freeze: Option<Freeze>,
+    has_restarted: bool,
     /// True when this node has left the cluster, as it was told to.
     has_left: bool,
     /// Time at which the voters are told again that it has: see [`leaving`].
@@ -216,6 +217,7 @@ impl Agreement {
         now: Instant,
     ) -> Result<Self, DecodeError> {
         let mut kept = kept.map(Kept::decode).transpose()?.unwrap_or_default();
+        let has_restarted = kept.current.is_some();
         let mut outputs = VecDeque::new();
         if kept.current.is_none() && own.forming == Forming::AtOnce {
             kept.install(&first_topology(&own, cluster));
@@ -243,6 +245,7 @@ impl Agreement {
             gives_way_until: None,
             must_freeze: false,
             freeze: None,
+            has_restarted,
             has_left: false,
             hand_over_at: None,
             ask_at: None,
@@ -274,6 +277,11 @@ impl Agreement {
     #[must_use]
     pub fn current(&self) -> Option<&Topology> {
         self.kept.current.as_ref()
+    }
+
+    /// True when the node knew a topology at its start.
+    pub(crate) const fn has_restarted(&self) -> bool {
+        self.has_restarted
     }
 
     /// True while writes must not be taken.

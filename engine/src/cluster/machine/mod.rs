@@ -553,6 +553,7 @@ impl Machine {
             let is_heard = state.alive.contains(node) && !self.failing.contains(node);
             state.own == Some(*node) || is_heard
         });
+        view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
         view.suspected.extend(self.handing.avoided());
         // Not while it is frozen or in doubt: that passes soon, and requests wait for it.
