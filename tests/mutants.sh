@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Plants each bug of tests/mutants/, one at a time, and says what convicts it: a unit test of the
-# replicas, a seed of the simulator, or nothing.
+# replicas, a seed of the simulator or one of its chosen cuts, or nothing.
 #
 #   tests/mutants.sh DIRECTORY [SEEDS] [NAME..]
 #
@@ -39,6 +39,8 @@ simulator() {
     timeout 1200 cargo build --release --quiet -j2 -p gridkv-sim 2>"$log"
     if timeout 7200 "$CARGO_TARGET_DIR/release/sim" \
         --first 0 --seeds "$seeds" --threads "$threads" --failures 1 >>"$log" 2>&1; then
+        timeout 1200 cargo test -j2 --lib -p gridkv-sim -- cuts >>"$log" 2>&1 \
+            || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log"
         return
     fi
     grep -m1 -o 'seed 0x[0-9a-f]* failed: .*' "$log" | cut -c1-160 || echo "an end without words: $log"

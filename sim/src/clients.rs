@@ -234,12 +234,13 @@ impl World {
             && level != Level::Linearizable
             && self.options.faults.power_cut.is_some()
         {
+            // Replicas get the two in either order.
             self.write_beside(key, level);
         }
     }
 
-    /// Writes a key through any node while another write of it is on its way: replicas get the two in either order.
-    fn write_beside(&mut self, key: usize, level: Level) {
+    /// Writes a key through any node, beside the clients.
+    pub(super) fn write_beside(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
             let write = self.inspection(node, key, Kind::Write, level);

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::replication::Level;
+
 use super::event::Event;
 use super::process::Port;
 use super::trouble::Mend;
@@ -76,6 +78,8 @@ impl World {
         let cuts = self.cut_around(&[peer]);
         let time = Duration::from_millis(20) + self.trouble.up_to(1_000);
         self.after(time, Event::Mend(Mend::Missed { node, peer, cuts }));
+        // A key that nobody else uses: its write has the answer of the node, and waits for the peer.
+        self.write_beside(self.options.key_count + 6, Level::All);
     }
 
     /// Loses the store of a node when a peer has missed the latest writes, and repairs the cuts around the peer.

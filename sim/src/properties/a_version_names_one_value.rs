@@ -10,7 +10,12 @@ pub(super) fn a_version_names_one_value(world: &mut World) {
     for operation in &world.ledger.operations {
         let (version, value) = match (operation.kind, &operation.ending) {
             (Kind::Read, Ending::Found(Some((version, Some(value))))) => (version, value),
-            (Kind::Write, Ending::Acknowledged(Some(version))) => (version, &operation.value),
+            // A write that has expired when it begins is a deletion.
+            (Kind::Write, Ending::Acknowledged(Some(version)))
+                if operation.expires_at.is_none() =>
+            {
+                (version, &operation.value)
+            }
             _ => continue,
         };
         let (first, by) = *known.entry((operation.key, version)).or_insert((value, operation));

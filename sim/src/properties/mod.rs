@@ -14,6 +14,7 @@ pub mod memory_stays_bounded;
 pub mod moves_keep_zones_apart;
 pub mod new_voters_have_a_say;
 pub mod no_flush_removes_what_came_after_it;
+pub mod no_majority_is_given_up;
 pub mod nobody_reachable_is_dead_for_ever;
 pub mod nodes_agree_on_the_ring_after_healing;
 pub mod nodes_that_have_lost_data_heal;

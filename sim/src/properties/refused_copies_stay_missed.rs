@@ -2,7 +2,7 @@
 
 use super::tap::Asked;
 use crate::clients::token_of_key;
-use crate::world::World;
+use crate::world::{World, node_of};
 
 pub(super) fn refused_copies_stay_missed(world: &mut World, coordinator: usize, copy: &Asked) {
     let Some(process) = &world.nodes[coordinator].process else { return };
@@ -11,7 +11,9 @@ pub(super) fn refused_copies_stay_missed(world: &mut World, coordinator: usize, 
     let set = placement.set(token_of_key(copy.key));
     // Otherwise the copy may have been meant for a replica that is none any more.
     if set.since() == copy.ask.epoch && set.nodes().contains(&peer.node()) {
-        let lags = process.lags().any(|(node, _)| node == peer.node());
+        // Simulated links lead to machines: the copy may be for a member that had this one before (seed 0x18e30).
+        let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));
+        let lags = lagging.any(|member| node_of(member.id()) == copy.replica);
         assert!(lags, "a refused copy counts as delivered: {copy:?}");
         world.report.count("checked: refused copies");
     }

@@ -1,4 +1,5 @@
 //! A replica that has confirmed a write has that version or a newer one after a crash, before any peer has helped it.
+//! Its promises hold, too.
 
 use gridkv::simulation::range_of;
 use gridkv_storage::Storage;
@@ -14,6 +15,7 @@ pub(crate) fn replicas_keep_what_they_confirm(
 ) {
     let confirmed = world.watch.tap.confirmed.extract_if((node, 0)..(node + 1, 0), |_, _| true);
     let confirmed: Vec<_> = confirmed.map(|(_, write)| write).collect();
+    let promise = world.watch.tap.promised.remove(&node);
     let (it, watch) = (&world.nodes[node], &world.watch);
     let Some((own, newest)) = it.own.zip(watch.topologies.values().next_back()) else { return };
     if it.is_set_back || it.is_rotten || it.disks.iter().any(|it| it.faults().read_failure > 0.0) {
@@ -21,6 +23,14 @@ pub(crate) fn replicas_keep_what_they_confirm(
     }
     let forgotten = newest.cleared().max(newest.collection.collected());
     let shard_count = world.options.layouts[node].shards;
+    let shard_of = |token| {
+        let shard = (0..shard_count).position(|shard| range_of(shard, shard_count).contains(token));
+        shard.expect("each token has a shard")
+    };
+    if let Some(promise) = promise.filter(|promise| promise.store == it.store) {
+        let kept = stores[shard_of(token_of_key(promise.key))].promised();
+        assert!(kept >= promise.version, "a replica has lost its promise: {kept:?}, {promise:?}");
+    }
     for write in
         confirmed.iter().filter(|write| write.store == it.store && write.version > forgotten)
     {
@@ -29,8 +39,7 @@ pub(crate) fn replicas_keep_what_they_confirm(
         if !placements.all(|(_, placement)| placement.replicas(token).contains(&own)) {
             continue;
         }
-        let shard = (0..shard_count).position(|shard| range_of(shard, shard_count).contains(token));
-        let store = &mut stores[shard.expect("each token has a shard")];
+        let store = &mut stores[shard_of(token)];
         if let Ok(kept) = store.accepted(token, &key_of(write.key)).version() {
             assert!(
                 kept >= write.version,

@@ -35,6 +35,8 @@ pub(crate) struct Tap {
     pub(super) answered: BTreeMap<(usize, usize), Vec<Asked>>,
     /// The newest write that a replica has confirmed, by replica and key.
     pub(super) confirmed: BTreeMap<(usize, usize), Asked>,
+    /// The latest promise of each replica.
+    pub(super) promised: BTreeMap<usize, Asked>,
     /// The newest version that a replica was sent, by replica and key.
     newest: BTreeMap<(usize, usize), Version>,
     /// Missed writes that a peer refuses in the present frame.
@@ -87,6 +89,9 @@ impl World {
             if known.version < asked.version {
                 *known = asked;
             }
+        }
+        if matches!(reply.kind, ReplyKind::Promised { .. }) {
+            tap.promised.insert(asked.replica, asked);
         }
         match reply.kind {
             ReplyKind::Found { .. } | ReplyKind::Promised { .. } | ReplyKind::Accepted => {

@@ -169,6 +169,9 @@ impl World {
                 &self.watch,
                 topology,
             );
+            if self.options.is_within_promise {
+                super::no_majority_is_given_up::no_majority_is_given_up(&self.watch, topology);
+            }
             super::moves_keep_zones_apart::moves_keep_zones_apart(topology);
             super::new_voters_have_a_say::new_voters_have_a_say(&self.watch, topology);
         }

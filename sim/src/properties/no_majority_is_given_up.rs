@@ -1,0 +1,16 @@
+//! Unless an operator accepts the loss, no removal gives up most copies of a slot.
+
+use gridkv_cluster::topology::Topology;
+
+use super::watch::Watch;
+
+pub(super) fn no_majority_is_given_up(watch: &Watch, topology: &Topology) {
+    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
+    let Some(removed) = topology.gone.iter().find(|node| !before.gone.contains(node)) else {
+        return;
+    };
+    for run in before.slots.iter().filter(|run| run.present.contains(removed)) {
+        let gone_count = run.present.iter().filter(|node| topology.gone.contains(node)).count();
+        assert!(gone_count * 2 <= run.present.len(), "most copies are given up: {run:?}");
+    }
+}
