@@ -14,39 +14,11 @@ after=$(realpath "${3:?the program after}")
 bin=${CARGO_TARGET_DIR:-target}/release
 mkdir -p "$dir"
 data=$(mktemp -d "$dir/cluster-versions.XXXXXX")
-trap 'kill $(jobs -p) 2>/dev/null || true; wait 2>/dev/null || true; rm -rf "$data"' EXIT
+. bench/three_nodes.sh
+trap 'stop_clusters; rm -rf "$data"' EXIT
 
-cluster() { # program, first port
-    local program=$1 port=$2 number join
-    for number in 1 2 3; do
-        join=()
-        [ $number = 1 ] || join=(--join 127.0.0.1:$((port + 101)))
-        "$program" --cpus 0 --storage memory --data "$data/$port-$number" --listen 127.0.0.1:$((port + number)) \
-            --admin 127.0.0.1:$((port + 200 + number)) --cluster 127.0.0.1:$((port + 100 + number)) "${join[@]}" \
-            >"$data/$port-$number.log" 2>&1 &
-    done
-    for number in 1 2 3; do
-        for _ in $(seq 300); do
-            if curl -sf "127.0.0.1:$((port + 200 + number))/readyz" >/dev/null; then continue 2; fi
-            sleep 0.1
-        done
-        echo "cluster_versions: node $number of $program does not become ready: see $data" >&2
-        exit 1
-    done
-    # /readyz of a single node says so before the others have joined.
-    for _ in $(seq 300); do
-        if [ "$(curl -s "127.0.0.1:$((port + 201))/status" | grep -o '"state":"alive"' | wc -l)" = 3 ]; then return; fi
-        sleep 0.1
-    done
-    exit 1
-}
-
-target() { # first port, level
-    echo "resp://127.0.0.1:$(($1 + 1))?peers=127.0.0.1:$(($1 + 2)),127.0.0.1:$(($1 + 3))&consistency=$2"
-}
-
-cluster "$before" 17600
-cluster "$after" 17000
+cluster "$before" 17600 "$data"
+cluster "$after" 17000 "$data"
 for level in quorum linearizable; do
     for reads in 0 1; do
         title="$([ $reads = 0 ] && echo SET || echo GET) at $level"

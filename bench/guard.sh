@@ -4,7 +4,7 @@
 #   bench/guard.sh DIR [BEFORE [AFTER]]
 #
 # DIR is a directory on the disk to measure. BEFORE and AFTER are commits, or programs `gridkv`; by default the
-# commit before the last one, and the files as they are. Both run in turn (A B A B ...), in memory and on disk. Ratios are of AFTER
+# commit before the last one, and the files as they are. Both run in turn (A B A B ...), in memory, on disk and as a cluster. Ratios are of AFTER
 # to BEFORE: rates above 1 are faster, processor time below 1 is less. What is slower by more than the noise and
 # two percent is measured once more, twice as long. The status is 1 if it still is. PAIRS and SECONDS_EACH
 # say how long; processors 0 and 1 should have nothing else to do.
@@ -12,7 +12,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 dir=$(realpath "${1:?a directory on the disk to measure}")
 place=$(mktemp -d)
-cleanup() { rm -rf "$place"; git worktree prune; }
+. bench/three_nodes.sh
+cleanup() { stop_clusters; rm -rf "$place"; git worktree prune; }
 trap cleanup EXIT
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 
@@ -53,20 +54,23 @@ END
 )
 
 gridkv='--cpus 0 --listen 127.0.0.1:{port} --admin off'
-measure() { # pairs, title, options of both programs, arguments of gridkv-bench...
-    local pairs=$1 title=$2 options=$3
-    shift 3
-    "$CARGO_TARGET_DIR/release/gridkv-bench" compare --a-name after --b-name before --server-cpus 0 --client-cpus 1 \
-        --pairs "$pairs" --warmup 500ms --duration "${SECONDS_EACH:-2}s" --dir "$dir" --load --json "$place/json" \
-        --a-cmd "$after $gridkv $options" --b-cmd "$before $gridkv $options" "$@" >"$place/log" 2>&1 \
+measure() { # pairs, title, arguments of gridkv-bench...
+    local pairs=$1 title=$2
+    shift 2
+    "$CARGO_TARGET_DIR/release/gridkv-bench" compare --a-name after --b-name before --client-cpus 1 \
+        --pairs "$pairs" --warmup 500ms --duration "${SECONDS_EACH:-2}s" --load --json "$place/json" \
+        "$@" >"$place/log" 2>&1 \
         || { cat "$place/log" >&2; exit 2; }
     python3 -c "$judge" "$place/json" "$title"
 }
 
 pairs=${PAIRS:-5}
 slower=0
-compare() { # title, options of both programs, arguments of gridkv-bench...
+guard() { # title, arguments of gridkv-bench...
     measure "$pairs" "$@" || measure $((2 * pairs)) "$@" || slower=$((slower + 1))
+}
+compare() { # title, options of both programs, arguments of gridkv-bench...
+    guard "$1" --server-cpus 0 --dir "$dir" --a-cmd "$after $gridkv $2" --b-cmd "$before $gridkv $2" "${@:3}"
 }
 
 for pipeline in 1 16 64; do
@@ -81,5 +85,11 @@ for shape in '1 1' '50 1' '50 16'; do
     compare "SET on disk, $connections connections, pipeline $pipeline" '--data {dir}/data --durability commit' \
         --keys 200000 --reads 0 -c "$connections" -P "$pipeline"
 done
-[ "$slower" = 0 ] || { echo "guard: $slower of 9 are slower than before"; exit 1; }
+cluster "$before" 17600 "$place"
+cluster "$after" 17000 "$place"
+for level in quorum linearizable; do
+    guard "SET at $level on three nodes, 50 connections" "$(target 17000 $level)" "$(target 17600 $level)" \
+        --keys 100000 --reads 0 -c 50
+done
+[ "$slower" = 0 ] || { echo "guard: $slower of 11 are slower than before"; exit 1; }
 echo "guard: nothing is slower"
