@@ -90,6 +90,8 @@ impl Door {
         let mut waiting = self.lock();
         let now = Instant::now();
         let late = waiting.strangers.expire(now);
+        // On a busy machine a probe may wait that long for its thread.
+        let late = waiting.without_probes(now, late);
         self.turn_out(&mut waiting, now, late);
         waiting.strangers.due_at().map(|at| at.saturating_duration_since(now))
     }
