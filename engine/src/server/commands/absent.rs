@@ -44,6 +44,36 @@ pub(crate) fn family_of(name: &str) -> Option<&'static str> {
     FAMILIES.iter().find(|(_, names)| has(names)).map(|(family, _)| *family)
 }
 
+/// The other commands and categories that only Redis 8 or Valkey 9 have.
+const OTHERS: &str = "\
+    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
+    arring arscan arseek arset bgrewriteaof client|caching client|capa client|getredir client|import-source \
+    client|tracking cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
+    cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
+    cluster|flushslots cluster|forget cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots \
+    cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
+    cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots failover fcall \
+    fcall_ro function|delete function|dump function|kill function|load function|restore function|stats hotkeys \
+    latency|graph lolwut memory|doctor memory|malloc-stats memory|purge memory|stats migrate module|load module|loadex \
+    module|unload monitor move pfdebug pfselftest psync replicaof restore-asking role script|debug script|kill \
+    script|show slaveof sort sort_ro swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember \
+    vrange vrem vsetattr vsim xcfgset xidmprecord xnack @array @bloom @cms @cuckoo @geo @hash @hyperloglog @json @list \
+    @search @set @sortedset @stream @tdigest @timeseries @topk";
+
+/// The words before the dot in the commands of the modules that come with Redis 8.
+const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
+
+/// True when a rule of a user names a command or a category that only Redis or Valkey have. `name` is in lower case.
+pub(crate) fn is_foreign(name: &str) -> bool {
+    let (outer, inner) = name.split_once('|').unwrap_or((name, ""));
+    let is_word = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
+    let is_known = family_of(outer).is_some()
+        || OTHERS.split(' ').any(|it| it == name || it == outer)
+        || name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
+        || (inner == "help" && super::all().iter().any(|it| it.name == outer));
+    is_word && is_known
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,7 +84,7 @@ mod tests {
         assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
         assert_eq!(family_of("FOO"), None);
         let present = all().iter().map(|command| command.name);
-        let told: Vec<&str> = present.filter(|name| family_of(name).is_some()).collect();
+        let told: Vec<&str> = present.filter(|name| is_foreign(name)).collect();
         assert_eq!(told, [""; 0]);
     }
 }

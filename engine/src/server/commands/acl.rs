@@ -1,7 +1,9 @@
 //! `ACL`: the users of the node.
 
+use gridkv_net::resp::Reply;
+
 use super::{Failure, Flag, SessionCall, command_of, integer, is_word, text};
-use crate::server::users::{self, DEFAULT, Reason};
+use crate::server::users::{self, DEFAULT, Reason, Selector};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -54,17 +56,21 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
     let passwords = user.password_digests();
     reply.array(passwords.len());
     passwords.iter().for_each(|digest| reply.bulk(digest.as_bytes()));
-    for (name, rules) in [
-        ("commands", user.command_rules()),
-        ("keys", user.key_rules()),
-        ("channels", "&*".to_owned()),
-    ] {
-        reply.bulk(name.as_bytes());
-        reply.bulk(rules.as_bytes());
-    }
+    write_selector(reply, &user.root);
     reply.bulk(b"selectors");
-    reply.array(0);
+    reply.array(user.selectors.len());
+    for selector in &user.selectors {
+        reply.map(3);
+        write_selector(reply, selector);
+    }
     Ok(())
+}
+
+fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
+    let (commands, keys) = (selector.command_rules(), selector.key_rules());
+    for word in ["commands", &commands, "keys", &keys, "channels", "&*"] {
+        reply.bulk(word.as_bytes());
+    }
 }
 
 /// `ACL LIST`

@@ -8,7 +8,7 @@ mod fuzz;
 mod refusals;
 mod rules;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions, Permissions as FilePermissions};
 use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -19,9 +19,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::refusals::{Denied, Reason, Refusals};
-use self::rules::{KeyRule, Permissions, has_blanks};
-pub(crate) use self::rules::{categories, names_of};
-use super::commands::{Command, Flag, text};
+use self::rules::{KeyRule, Permissions, group, has_blanks};
+pub(crate) use self::rules::{Selector, categories, names_of};
+use super::commands::{Command, text};
 
 /// The user of connections that have not authenticated.
 pub(crate) const DEFAULT: &str = "default";
@@ -36,8 +36,9 @@ pub(crate) struct User {
     /// Whether any password is accepted.
     pub(crate) needs_no_password: bool,
     passwords: Vec<PasswordDigest>,
-    permissions: Permissions,
-    keys: Vec<KeyRule>,
+    /// The rules outside of parentheses.
+    pub(crate) root: Selector,
+    pub(crate) selectors: Vec<Selector>,
     /// Whether it has all rights: checked for each request.
     is_free: bool,
 }
@@ -87,8 +88,8 @@ impl User {
             is_on: false,
             needs_no_password: false,
             passwords: Vec::new(),
-            permissions: Permissions::none(),
-            keys: Vec::new(),
+            root: Selector::none(),
+            selectors: Vec::new(),
             is_free: false,
         }
     }
@@ -98,8 +99,7 @@ impl User {
         let mut user = Self::new(DEFAULT);
         user.is_on = true;
         user.set_password(password);
-        user.permissions = Permissions::all();
-        user.keys = vec![KeyRule::all()];
+        user.root = Selector { permissions: Permissions::all(), keys: vec![KeyRule::all()] };
         user.is_free = true;
         user
     }
@@ -124,26 +124,27 @@ impl User {
 
     /// Checks that it may send a request.
     pub(crate) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
-        if !self.permissions.has(command) && !command.has(Flag::NoAuth) {
-            return Err(Denied::new(Reason::Command, command.name.as_bytes()));
-        }
-        for (key, key_use) in command.uses_of(words) {
-            if !self.keys.iter().any(|rule| rule.allows(key, key_use.reads, key_use.writes)) {
-                return Err(Denied::new(Reason::Key, key));
+        let Err(mut denied) = self.root.check(command, words) else { return Ok(()) };
+        for selector in &self.selectors {
+            match selector.check(command, words) {
+                Ok(()) => return Ok(()),
+                // A selector that allows the command has come nearest.
+                Err(its) if its.reason == Reason::Key => denied = its,
+                Err(_) => {}
             }
         }
-        Ok(())
+        Err(denied)
     }
 
-    /// Whether it may read the key.
+    /// Whether it may hear of the key as a subscriber. Selectors do not count: they are for their commands.
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
-        self.is_free || self.keys.iter().any(|rule| rule.allows(key, true, false))
+        self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, true, false))
     }
 
     /// Its rights, as rules that [`User::with_rights`] reads on another node.
     pub(crate) fn rights(&self) -> String {
-        let keys = self.keys.iter().map(ToString::to_string);
-        keys.chain([self.permissions.to_string()]).collect::<Vec<_>>().join(" ")
+        let selectors = self.selectors.iter().map(|selector| format!(" ({selector})"));
+        std::iter::once(self.root.to_string()).chain(selectors).collect()
     }
 
     /// A user of another node, with these rights.
@@ -153,7 +154,7 @@ impl User {
     /// The rule that this version does not know.
     pub(crate) fn with_rights(name: &str, rights: &str) -> Result<Self, String> {
         let mut user = Self::new(name);
-        rights.split(' ').try_for_each(|rule| user.apply(rule))?;
+        group(rights.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
         Ok(user)
     }
 
@@ -164,22 +165,21 @@ impl User {
             words.push("nopass".to_owned());
         }
         words.extend(self.passwords.iter().map(|it| format!("#{}", hexadecimal(it))));
-        words.extend(self.keys.iter().map(ToString::to_string));
-        words.push("&*".to_owned());
-        words.push(self.permissions.to_string());
+        words.push(self.rights());
         words.join(" ")
     }
 
     pub(crate) fn password_digests(&self) -> Vec<String> {
         self.passwords.iter().map(hexadecimal).collect()
     }
+}
 
-    pub(crate) fn command_rules(&self) -> String {
-        self.permissions.to_string()
-    }
-
-    pub(crate) fn key_rules(&self) -> String {
-        self.keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+/// Logs one line for all rules about commands and categories that only Redis or Valkey have.
+fn warn_of_foreign_rules<'u>(users: impl Iterator<Item = &'u User>) {
+    let selectors = users.flat_map(|user| user.selectors.iter().chain([&user.root]));
+    let names: BTreeSet<&str> = selectors.flat_map(Selector::foreign_names).collect();
+    if !names.is_empty() {
+        tracing::warn!(?names, "rules of users have no effect: GridKV has no such commands");
     }
 }
 
@@ -242,10 +242,11 @@ impl Users {
         }
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
         let mut user = users.get(name).map_or_else(|| User::new(name), |user| User::clone(user));
-        for rule in rules {
+        for rule in &group(rules.iter().copied())? {
             user.apply(rule)
                 .map_err(|problem| format!("Error in ACL SETUSER modifier '{rule}': {problem}"))?;
         }
+        warn_of_foreign_rules([&user].into_iter());
         users.insert(name.to_owned(), Arc::new(user));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
@@ -336,13 +337,14 @@ fn read(
         }
         let name = words.next().ok_or_else(|| wrong("a name is needed"))?;
         let mut user = User::new(name);
-        for rule in words {
+        for rule in &group(words).map_err(|problem| wrong(&problem))? {
             user.apply(rule).map_err(|problem| wrong(&format!("{rule}: {problem}")))?;
         }
         if users.insert(name.to_owned(), user).is_some() {
             return Err(wrong(&format!("user {name} is there twice")));
         }
     }
+    warn_of_foreign_rules(users.values());
     if users.contains_key(DEFAULT) {
         if password.is_some() {
             let file = file.display();
@@ -364,9 +366,7 @@ mod tests {
     use crate::server::commands::command_of;
 
     fn user(rules: &str) -> User {
-        let mut user = User::new("it");
-        rules.split(' ').for_each(|rule| user.apply(rule).unwrap());
-        user
+        User::with_rights("it", rules).unwrap()
     }
 
     fn may(user: &User, request: &str) -> bool {
@@ -398,6 +398,31 @@ mod tests {
         assert!(!may(&reader, "EVAL x 1 cached:1"));
     }
 
+    #[test]
+    fn one_selector_allows_a_whole_request() {
+        let user = user("+get +mget ~a* (+set +mget ~b*)");
+        for (request, expected) in [
+            ("GET a", true),
+            ("SET b v", true),
+            ("MGET b1 b2", true),
+            ("GET b", false),
+            ("SET a v", false),
+            ("MGET a b", false),
+        ] {
+            assert_eq!(may(&user, request), expected, "{request}");
+        }
+    }
+
+    #[test]
+    fn foreign_rules_change_no_right() {
+        let rules = "+get +hget +@hash -swapdb +xinfo|stream +script|kill +json.get";
+        let user = user(rules);
+        let allowed =
+            crate::server::commands::all().iter().filter(|it| user.root.permissions.has(it));
+        assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);
+        assert!(user.describe().ends_with(rules));
+    }
+
     fn any_name() -> impl Strategy<Value = String> {
         prop_oneof![any::<String>(), "[a#\u{a0}]{1,3}"]
     }
@@ -409,6 +434,7 @@ mod tests {
             ["get", "set", "config|get", "config", "read", "all", "on", "nopass", "resetkeys"];
         let known = (select(signs.to_vec()), select(words.to_vec()));
         prop_oneof![
+            "\\(((~|\\+get|-json\\.|&)[a() ]{0,2} ){0,3}\\)",
             known.prop_map(|(sign, word)| format!("{sign}{word}")),
             (select(signs.to_vec()), any::<String>())
                 .prop_map(|(sign, text)| sign.to_owned() + &text),
@@ -435,7 +461,7 @@ mod tests {
             let shown = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
             let allowed = || {
                 let rights = |user: &Arc<User>| {
-                    crate::server::commands::all().iter().map(|it| user.permissions.has(it)).collect()
+                    crate::server::commands::all().iter().map(|it| user.root.permissions.has(it)).collect()
                 };
                 users.all().iter().map(rights).collect::<Vec<Vec<bool>>>()
             };
@@ -450,6 +476,7 @@ mod tests {
     fn what_a_user_is_described_by_makes_the_same_one() {
         for rules in [
             "on >secret ~a* %R~b* +@all -@admin +config|get",
+            "on +get ~x (+set ~b*) ( ) (+append +hget %W~a*)",
             "off nopass allkeys allcommands",
             "on +get +set -@all +@string -append resetkeys ~x",
         ] {

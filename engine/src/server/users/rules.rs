@@ -1,8 +1,9 @@
-//! The rules of users. Each is one word.
+//! The rules of users. Each is one word, or a selector: words between parentheses.
 
 use std::fmt;
 
-use super::{User, password_digest};
+use super::{Denied, Reason, User, password_digest};
+use crate::server::commands::absent::is_foreign;
 use crate::server::commands::{Command, Flag, Run, all, place_of};
 use crate::server::glob;
 
@@ -74,8 +75,9 @@ impl Permissions {
             *self = if is_allowed { Self::all() } else { Self::none() };
             return Ok(());
         }
-        let named = names_of(&name);
-        if named.is_empty() {
+        // There is no other database.
+        let named = names_of(if name == "select|0" { "select" } else { &name });
+        if named.is_empty() && !is_foreign(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
         }
         for command in named {
@@ -161,6 +163,117 @@ fn digest_of(text: &str) -> Result<[u8; 32], String> {
     Ok(digest)
 }
 
+fn syntax() -> String {
+    "Syntax error".to_owned()
+}
+
+fn split_sign(rule: &str) -> Result<(char, &str), String> {
+    let mut signs = rule.chars();
+    Ok((signs.next().ok_or_else(syntax)?, signs.as_str()))
+}
+
+/// Joins the words of each selector into one rule.
+pub(super) fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>, String> {
+    let mut rules = Vec::new();
+    while let Some(first) = words.next() {
+        let unmatched = || format!("Unmatched parenthesis in acl selector starting at '{first}'.");
+        let mut rule = first.to_owned();
+        while rule.starts_with('(') && !rule.ends_with(')') {
+            rule.extend([" ", words.next().ok_or_else(unmatched)?]);
+        }
+        rules.push(rule);
+    }
+    Ok(rules)
+}
+
+/// Commands, and the keys on which they are allowed. One selector has to allow all of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Selector {
+    pub(super) permissions: Permissions,
+    pub(super) keys: Vec<KeyRule>,
+}
+
+impl Selector {
+    pub(super) fn none() -> Self {
+        Self { permissions: Permissions::none(), keys: Vec::new() }
+    }
+
+    pub(super) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
+        if !self.permissions.has(command) && !command.has(Flag::NoAuth) {
+            return Err(Denied::new(Reason::Command, command.name.as_bytes()));
+        }
+        for (key, key_use) in command.uses_of(words) {
+            if !self.keys.iter().any(|rule| rule.allows(key, key_use.reads, key_use.writes)) {
+                return Err(Denied::new(Reason::Key, key));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn command_rules(&self) -> String {
+        self.permissions.to_string()
+    }
+
+    pub(crate) fn key_rules(&self) -> String {
+        self.keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    /// The names in its rules that only Redis or Valkey have.
+    pub(super) fn foreign_names(&self) -> impl Iterator<Item = &str> {
+        self.permissions.rules.iter().map(|rule| &rule[1..]).filter(|name| is_foreign(name))
+    }
+
+    fn apply(&mut self, rule: &str) -> Result<(), String> {
+        match rule.to_ascii_lowercase().as_str() {
+            "allkeys" => self.keys = vec![KeyRule::all()],
+            "resetkeys" => self.keys.clear(),
+            "allcommands" => self.permissions = Permissions::all(),
+            "nocommands" => self.permissions = Permissions::none(),
+            // There are no channels and no databases to restrict.
+            "allchannels" | "resetchannels" | "alldbs" => {}
+            _ => return self.apply_sign(rule),
+        }
+        Ok(())
+    }
+
+    fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
+        let (sign, rest) = split_sign(rule)?;
+        // These are written into the file as they are.
+        if matches!(sign, '&' | '~' | '%') && has_blanks(rest) {
+            return Err(syntax());
+        }
+        match sign {
+            '+' | '-' => return self.permissions.apply(sign == '+', rest),
+            '&' => {}
+            '~' | '%' => {
+                let (access, pattern) = rule.split_once('~').ok_or_else(syntax)?;
+                let access = access.to_ascii_uppercase();
+                let (reads, writes) = (
+                    !access.contains('W') || access.contains('R'),
+                    !access.contains('R') || access.contains('W'),
+                );
+                if !["", "%R", "%W", "%RW", "%WR"].contains(&access.as_str()) || pattern.is_empty()
+                {
+                    return Err(syntax());
+                }
+                let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
+                if !self.keys.contains(&rule) {
+                    self.keys.push(rule);
+                }
+            }
+            _ => return Err(syntax()),
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.keys.iter().try_for_each(|rule| write!(f, "{rule} "))?;
+        write!(f, "&* {}", self.permissions)
+    }
+}
+
 impl User {
     /// Applies a rule to the user.
     ///
@@ -169,7 +282,7 @@ impl User {
     /// The reason why the word is not a valid rule.
     pub(crate) fn apply(&mut self, rule: &str) -> Result<(), String> {
         self.apply_word(rule)?;
-        self.is_free = self.permissions.is_all() && self.keys.iter().any(KeyRule::is_all);
+        self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
         Ok(())
     }
 
@@ -186,12 +299,8 @@ impl User {
                 self.needs_no_password = false;
                 self.passwords.clear();
             }
-            "allkeys" => self.keys = vec![KeyRule::all()],
-            "resetkeys" => self.keys.clear(),
-            "allcommands" => self.permissions = Permissions::all(),
-            "nocommands" => self.permissions = Permissions::none(),
-            // There are no channels to restrict.
-            "allchannels" | "resetchannels" | "sanitize-payload" | "skip-sanitize-payload" => {}
+            "clearselectors" => self.selectors.clear(),
+            "sanitize-payload" | "skip-sanitize-payload" => {}
             "reset" => *self = Self::new(&self.name),
             _ => return self.apply_sign(rule),
         }
@@ -200,16 +309,8 @@ impl User {
 
     /// Applies a rule that begins with a sign.
     fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
-        let syntax = || "Syntax error".to_owned();
-        let mut signs = rule.chars();
-        let sign = signs.next().ok_or_else(syntax)?;
-        let rest = signs.as_str();
-        // These are written into the file as they are.
-        if matches!(sign, '&' | '~' | '%') && has_blanks(rest) {
-            return Err(syntax());
-        }
+        let (sign, rest) = split_sign(rule)?;
         match sign {
-            '+' | '-' => return self.permissions.apply(sign == '+', rest),
             '>' | '#' => {
                 let password =
                     if sign == '>' { password_digest(rest.as_bytes()) } else { digest_of(rest)? };
@@ -230,24 +331,18 @@ impl User {
                     );
                 }
             }
-            '&' => {}
-            '~' | '%' => {
-                let (access, pattern) = rule.split_once('~').ok_or_else(syntax)?;
-                let access = access.to_ascii_uppercase();
-                let (reads, writes) = (
-                    !access.contains('W') || access.contains('R'),
-                    !access.contains('R') || access.contains('W'),
-                );
-                if !["", "%R", "%W", "%RW", "%WR"].contains(&access.as_str()) || pattern.is_empty()
-                {
-                    return Err(syntax());
+            '(' => {
+                let mut selector = Selector::none();
+                for rule in rest.strip_suffix(')').ok_or_else(syntax)?.split_ascii_whitespace() {
+                    // In the file of users it would end the selector.
+                    if rule.ends_with(')') {
+                        return Err(syntax());
+                    }
+                    selector.apply(rule)?;
                 }
-                let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
-                if !self.keys.contains(&rule) {
-                    self.keys.push(rule);
-                }
+                self.selectors.push(selector);
             }
-            _ => return Err(syntax()),
+            _ => return self.root.apply(rule),
         }
         Ok(())
     }
