@@ -233,7 +233,9 @@ impl Config {
     pub(crate) fn set_retention(&mut self, retention: Retention) -> Result<(), OpenError> {
         self.retention = retention;
         if retention == Retention::Cache {
-            self.eviction = Eviction::Lfu;
+            if self.eviction == Eviction::Refuse {
+                self.eviction = Eviction::Lfu;
+            }
             if self.max_memory.is_none() {
                 let problem = "a cache needs a bound, such as 1GiB".to_owned();
                 return Err(OpenError::Option { option: "max_memory", problem });
@@ -500,10 +502,7 @@ impl Config {
             },
             "scrub_interval" => self.scrub_interval.map_or_else(|| "off".to_owned(), time),
             "max_memory" => self.max_memory.map_or_else(|| "none".to_owned(), bytes),
-            "eviction" => match self.eviction {
-                Eviction::Refuse => "noeviction".to_owned(),
-                Eviction::Lfu => "lfu".to_owned(),
-            },
+            "eviction" => self.eviction.name().trim_start_matches("allkeys-").to_owned(),
             "max_value" => bytes(self.max_value as u64),
             "change_log" => {
                 self.change_log.map_or_else(|| "off".to_owned(), |size| bytes(size as u64))
@@ -653,7 +652,7 @@ mod tests {
             ("cpus", "3-1"),
             ("cpus", "1,1"),
             ("max_memory", "12XB"),
-            ("eviction", "lru"),
+            ("eviction", "oldest"),
             ("data", ""),
             ("durability", "interval"),
             ("durability", "interval:0s"),

@@ -8,7 +8,7 @@ use crate::config::{Config, OPTIONS};
 use crate::core::Core;
 use crate::error::Error;
 use crate::handle::Handle;
-use crate::{Durability, Engine};
+use crate::{Durability, Engine, Eviction};
 
 const CHANGEABLE: [&str; 16] = [
     "client_timeout",
@@ -102,6 +102,9 @@ impl Engine {
         let handle = self.handle();
         let present = block_on(handle.on_core(0, |core| core.world.settings.clone()));
         let present = present.map_err(|error| error.to_string())?;
+        // As at the start: a cache evicts though its file does not say so.
+        let mut config = config.clone();
+        config.set_retention(present.retention).map_err(|error| error.to_string())?;
         let mut reloaded = Reloaded::default();
         let mut changes = NewValues::new();
         for option in OPTIONS {
@@ -143,9 +146,12 @@ impl Engine {
     }
 }
 
-/// The reason why a running node cannot take these settings: its stores write to disk as often as
-/// its first settings said, or more often when asked to.
+/// The reason why a running node cannot take these settings.
 fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
+    if wanted.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
+        return Some("replicas would bring evicted keys back: it needs a node alone".to_owned());
+    }
+    // Stores write to disk as often as the first settings said, or more often when asked to.
     let is_possible = match (started_with.durability, wanted.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
         (Durability::Interval(often), Durability::Interval(seldom)) => often <= seldom,

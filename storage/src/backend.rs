@@ -16,6 +16,7 @@
 //! waits until [`Log::durable`] has reached it, and so does an answer that shows a record which
 //! is not durable yet ([`Log::unsettled`]). A store without a log is always durable.
 
+mod eviction;
 mod stats;
 
 use std::path::PathBuf;
@@ -23,18 +24,10 @@ use std::time::Duration;
 
 use ambassador::delegatable_trait;
 
+pub use self::eviction::Eviction;
 pub use self::stats::{LogStats, Stats};
 use crate::disk::{IoPort, SharedRoom, SyncMethod};
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
-
-/// The reaction to a write that does not fit into `memory_bytes_max`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Eviction {
-    /// The write is refused with [`Error::OutOfMemory`].
-    Refuse,
-    /// Seldom used records make room (TinyLFU admission).
-    Lfu,
-}
 
 /// The state that a deleted or expired record leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,8 +266,8 @@ pub enum Applied {
 /// state of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The log has no room at the moment, or the present record must be read first. Try again when the ticket is
-    /// ready, and release it after that.
+    /// The log or the memory has no room at the moment, or the present record must be read first. Try again when
+    /// the ticket is ready, and release it after that.
     #[error("the store waits for its disk")]
     Busy(Ticket),
     /// The disk is full. Deletions are still accepted.

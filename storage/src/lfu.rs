@@ -7,7 +7,8 @@
 //! # Why the sketch ages one word at a time
 //!
 //! The paper halves all counters at once after a number of uses: a pause that grows with the store.
-//! Here one word is halved every few uses, in turn, so each counter is halved just as often.
+//! Here one word is halved every few uses, in turn, so each counter is halved just as often. The pace
+//! follows the number of keys that the full store holds: few large values are forgotten as soon as many small ones.
 //!
 //! # Why the memory is plain words
 //!
@@ -30,7 +31,8 @@ const WORDS_PER_BLOCK: usize = 8;
 /// Size of a block, in bytes.
 const CACHE_LINE_BYTES: usize = 64;
 const _: () = assert!(WORDS_PER_BLOCK * size_of::<u64>() == CACHE_LINE_BYTES);
-const USES_PER_WORD: u64 = USES_PER_KEY * KEYS_PER_BLOCK / WORDS_PER_BLOCK as u64;
+/// Most words that one use halves: enough for values of half a megabyte, whose copy takes far longer.
+const WORDS_PER_USE_MAX: u64 = 256;
 const BLOCK_COUNT_MIN: u64 = 16;
 const BLOCK_COUNT_MAX: u64 = 1 << 20;
 const BLOCK_COUNT_UNBOUNDED: u64 = 4_096;
@@ -44,8 +46,10 @@ pub(crate) struct Sketch {
     /// Index of the first word in the first cache line.
     start: usize,
     block_count: usize,
-    /// Uses until the next word is halved.
-    uses_left: u64,
+    /// Number of uses in which each word is halved once.
+    period: u64,
+    /// Words that are due to be halved, times the period.
+    due: u64,
     word_next: usize,
 }
 
@@ -65,7 +69,20 @@ impl Sketch {
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
         assert!(start < WORDS_PER_BLOCK, "a line begins within the first block");
-        Self { words, start, block_count, uses_left: USES_PER_WORD, word_next: 0 }
+        let period = block_count as u64 * KEYS_PER_BLOCK * USES_PER_KEY;
+        Self { words, start, block_count, period, due: 0, word_next: 0 }
+    }
+
+    /// Sets the pace of ageing by the number of keys that the full store holds.
+    pub(crate) fn set_key_count(&mut self, key_count: u64) {
+        // With more keys than it is made for, a slower pace would fill all counters.
+        let key_count = key_count.clamp(1, self.block_count as u64 * KEYS_PER_BLOCK);
+        self.period = (key_count * USES_PER_KEY).max(self.word_count() as u64 / WORDS_PER_USE_MAX);
+        self.due = self.due.min(self.period);
+    }
+
+    const fn word_count(&self) -> usize {
+        self.block_count * WORDS_PER_BLOCK
     }
 
     #[inline]
@@ -128,14 +145,14 @@ impl Sketch {
     }
 
     fn age(&mut self) {
-        self.uses_left -= 1;
-        if self.uses_left != 0 {
-            return;
+        self.due += self.word_count() as u64;
+        while self.due >= self.period {
+            self.due -= self.period;
+            let word = &mut self.words[self.start + self.word_next];
+            *word = (*word >> 1) & HALVED;
+            // The number of words is a power of two.
+            self.word_next = (self.word_next + 1) & (self.word_count() - 1);
         }
-        self.uses_left = USES_PER_WORD;
-        let word = &mut self.words[self.start + self.word_next];
-        *word = (*word >> 1) & HALVED;
-        self.word_next = (self.word_next + 1) % (self.block_count * WORDS_PER_BLOCK);
     }
 
     /// Recent uses of the token, on a scale from 0 to 15.

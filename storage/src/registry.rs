@@ -94,7 +94,7 @@ impl Registry {
         for (name, retention) in [("memory", Retention::Process), ("cache", Retention::Cache)] {
             let open = move |options: &Options| {
                 let mut options = options.clone();
-                if retention == Retention::Cache {
+                if retention == Retention::Cache && options.eviction == crate::Eviction::Refuse {
                     options.eviction = crate::Eviction::Lfu;
                 }
                 Ok(Box::new(crate::MemoryStorage::new(&options)) as Box<dyn Storage>)

@@ -455,9 +455,10 @@ fn check(config: &Config) -> Result<(), OpenError> {
     {
         return Err(wrong("announce", "needs `listen`: this node takes no clients"));
     }
-    if config.eviction == Eviction::Lfu {
+    if config.eviction != Eviction::Refuse {
         let is_cache = config.retention == Retention::Cache;
-        let (option, what) = if is_cache { ("storage", "a cache") } else { ("eviction", "lfu") };
+        let (option, what) =
+            if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
         let problem =
             format!("{what} forgets keys, which replicas would bring back: it needs a node alone");
         return Err(wrong(option, &problem));

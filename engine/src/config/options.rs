@@ -128,9 +128,10 @@ pub const OPTIONS: &[OptionInfo] = &[
     option("max_memory", "SIZE|none", "none", "bound on the memory of records and index"),
     option(
         "eviction",
-        "noeviction|lfu",
+        "POLICY",
         "noeviction",
-        "at the bound: refuse writes, or evict seldom used records",
+        "at the bound: noeviction refuses writes; lfu, lru and random evict any key; volatile-lfu, volatile-lru, \
+         volatile-random and volatile-ttl only keys with an expiry",
     ),
     option("max_value", "SIZE", "16MiB", "longest value, at most 512MiB"),
     option(

@@ -93,9 +93,10 @@ pub(super) fn one_of<T: Copy>(text: &str, words: &[(&str, T)]) -> Parsed<T> {
     }
 }
 
-/// The policy of that name.
+/// The policy of that name, with or without the `allkeys-` that Redis puts before some.
 pub(super) fn eviction(text: &str) -> Parsed<Eviction> {
-    one_of(text, &[("noeviction", Eviction::Refuse), ("lfu", Eviction::Lfu)])
+    let short = Eviction::NAMED.map(|(name, policy)| (name.trim_start_matches("allkeys-"), policy));
+    one_of(text, &Eviction::NAMED).or_else(|_| one_of(text, &short))
 }
 
 pub(super) fn idle(text: &str) -> Parsed<Idle> {

@@ -193,6 +193,7 @@ impl Pump<'_> {
             || is_behind
             || taken.has_more
             || self.expiry_left > 0
+            || self.many_expired
             || server.has_work()
             || world.tasks.have_done()
             || world.feed.has_more()

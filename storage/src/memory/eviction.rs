@@ -1,83 +1,98 @@
 //! Eviction: frees memory when the limit is reached.
 //!
-//! New keys pass through a *window*, a queue of the latest insertions with about one in a hundred
-//! of all keys. When memory is needed, the key at the end of the window competes with the least
-//! used of a few random keys, and the less used of the two is evicted (W-TinyLFU). So a scan over
-//! keys that are used once flows through the window, and does not evict frequently used keys.
+//! The victim is the least valuable of a few random records, as in Redis. The [policy](Eviction) says which records
+//! count, and what their value is.
+//!
+//! # New keys
+//!
+//! A lock or a session that was just written has not been used yet. So with LFU the latest writes form a *window*, as
+//! in W-TinyLFU, and are evicted last. Versions follow the order of writes: the window is all above one version, and
+//! takes no memory for each key.
+//!
+//! # Large writes
+//!
+//! One call evicts a bounded number of records. A write that needs more room gets a ticket, and the store goes on
+//! evicting in its turns. A write that would not fit into the empty store evicts nothing.
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::{Mutation, Token, WallTime};
+use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
-use super::{MemoryStorage, is_live};
-use crate::backend::{Error, Eviction, Tombstones};
+use super::MemoryStorage;
+use crate::backend::{Error, Eviction, Ticket, Tombstones};
 use crate::lfu::Sketch;
-use crate::table::heap::allocation_bytes;
-use crate::table::{Place, Table, is_expired};
+use crate::table::item::Item;
+use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
 
-/// Most keys evicted for one write.
-const EVICTIONS_PER_WRITE_MAX: usize = 1_024;
+/// Most keys evicted in one call, besides one for each mutation.
+const EVICTIONS_PER_CALL: usize = 1_024;
 /// Number of keys from which a victim is chosen.
-const SAMPLE_LEN: usize = 5;
-/// Most buckets for a sample: they may be empty, or hold tombstones.
+const SAMPLE_LEN: usize = 8;
+/// Most buckets for a sample: they may be empty, or hold records that the policy spares.
 const SAMPLE_BUCKETS_MAX: usize = 16;
 /// Number of slots searched in order when random draws find no key.
 const SEARCH_SLOTS: usize = 4_096;
-const WINDOW_LEN_MAX: usize = 1_024;
-const WINDOW_SHARE: u64 = 100;
+/// The window has at least one in so many keys, and moves in steps of a part of that.
+const WINDOW_SHARE: u64 = 10;
+const WINDOW_STEP_COUNT: usize = 8;
+
+const fn is_volatile(eviction: Eviction) -> bool {
+    !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
+}
 
 /// Counts of uses, and the window.
 pub(super) struct Lfu {
-    sketch: Sketch,
-    /// The latest insertions, the oldest first.
-    window: VecDeque<Token>,
+    pub(super) sketch: Sketch,
+    /// The latest timestamp at the end of each step of the window, the oldest first.
+    steps: [Timestamp; WINDOW_STEP_COUNT + 1],
+    latest: Timestamp,
+    /// New keys in the present step.
+    new_count: u64,
 }
 
 impl Lfu {
     /// The state for another memory limit. Counts survive if the sketch keeps its size.
     pub(super) fn resized(before: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
-        match before {
-            Some(lfu) if lfu.sketch.fits(memory_bytes_max) => lfu,
-            _ => Self {
-                sketch: Sketch::new(memory_bytes_max),
-                window: VecDeque::with_capacity(WINDOW_LEN_MAX),
-            },
-        }
-    }
-
-    /// Counts a use.
-    #[inline]
-    pub(super) fn record(&mut self, token: Token) {
-        self.sketch.record(token);
-    }
-
-    /// Recent uses of the token, on a scale from 0 to 15.
-    pub(super) fn frequency(&self, token: Token) -> u8 {
-        self.sketch.frequency(token)
+        before.filter(|lfu| lfu.sketch.fits(memory_bytes_max)).unwrap_or_else(|| Self {
+            sketch: Sketch::new(memory_bytes_max),
+            steps: [Timestamp::ZERO; WINDOW_STEP_COUNT + 1],
+            latest: Timestamp::ZERO,
+            new_count: 0,
+        })
     }
 
     /// Takes a new key into the window of a store of `key_count` keys.
-    pub(super) fn admit(&mut self, token: Token, key_count: u64) {
-        while self.is_window_full(key_count) {
-            self.window.pop_front();
+    pub(super) fn admit(&mut self, timestamp: Timestamp, key_count: u64) {
+        self.latest = self.latest.max(timestamp);
+        self.new_count += 1;
+        if self.new_count * WINDOW_SHARE * WINDOW_STEP_COUNT as u64 >= key_count {
+            self.steps.rotate_left(1);
+            self.steps[WINDOW_STEP_COUNT] = self.latest;
+            self.new_count = 0;
         }
-        self.window.push_back(token);
-        assert!(self.window.len() <= WINDOW_LEN_MAX);
     }
+}
 
-    fn is_window_full(&self, key_count: u64) -> bool {
-        let share = usize::try_from(key_count / WINDOW_SHARE).unwrap_or(WINDOW_LEN_MAX);
-        self.window.len() >= share.clamp(1, WINDOW_LEN_MAX)
-    }
+/// Writes that wait until enough records are evicted.
+#[derive(Default)]
+pub(super) struct Waiters {
+    queue: VecDeque<Waiter>,
+    pub(super) ready: VecDeque<Ticket>,
+    ticket_count: u64,
+}
 
-    /// The key that has to leave the window, if it is full.
-    fn leave_window(&mut self, key_count: u64) -> Option<Token> {
-        if self.is_window_full(key_count) { self.window.pop_front() } else { None }
-    }
+#[derive(Clone, Copy)]
+struct Waiter {
+    ticket: Ticket,
+    needed_bytes: u64,
+    /// The key that is written, if there is only one.
+    kept: Option<Token>,
+    asked_at: WallTime,
+}
 
-    /// Memory of sketch and window, in bytes.
-    pub(super) fn bytes(&self) -> u64 {
-        self.sketch.bytes() + allocation_bytes(self.window.capacity() * size_of::<Token>()) as u64
+impl Waiters {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.ready.is_empty()
     }
 }
 
@@ -88,24 +103,23 @@ impl MemoryStorage {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        place: Option<Place>,
+        mut place: Option<Place>,
         now: WallTime,
     ) -> Result<Option<Place>, Error> {
-        let Some(max_bytes) = self.memory_bytes_max else { return Ok(place) };
-        let mut place = place;
-        let mut evictions_left = EVICTIONS_PER_WRITE_MAX;
-        loop {
-            let needed_bytes = self.needed_bytes(token, mutation, place);
-            let used_bytes = self.memory_bytes();
-            if needed_bytes == 0 || used_bytes + needed_bytes <= max_bytes {
-                return Ok(place);
-            }
-            if evictions_left == 0 || !self.evict(Some(token), now) {
-                return Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes });
-            }
-            evictions_left -= 1;
-            place = self.table.find(token, mutation.key);
+        if self.memory_bytes_max.is_none() {
+            return Ok(place);
         }
+        let mut budget = EVICTIONS_PER_CALL;
+        let limit = self.limit();
+        while self.free(
+            (self.needed_bytes(token, mutation, place), limit),
+            Some(token),
+            &mut budget,
+            now,
+        )? {
+            place = place.and_then(|_| self.table.find(token, mutation.key));
+        }
+        Ok(place)
     }
 
     /// As [`Self::make_room`], for several mutations at once.
@@ -114,22 +128,99 @@ impl MemoryStorage {
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
     ) -> Result<(), Error> {
-        let Some(max_bytes) = self.memory_bytes_max else { return Ok(()) };
-        let mut evictions_left = EVICTIONS_PER_WRITE_MAX * mutations.len();
-        loop {
+        if self.memory_bytes_max.is_none() {
+            return Ok(());
+        }
+        let needed_bytes = |store: &Self| {
             let written = mutations.iter().filter(|(_, mutation)| mutation.value.is_some());
             let needed = written.map(|(token, mutation)| {
-                let place = self.table.find(*token, mutation.key);
-                self.needed_bytes(*token, mutation, place)
+                store.needed_bytes(*token, mutation, store.table.find(*token, mutation.key))
             });
-            let (needed_bytes, used_bytes) = (needed.sum(), self.memory_bytes());
-            if needed_bytes == 0 || used_bytes + needed_bytes <= max_bytes {
-                return Ok(());
+            needed.sum()
+        };
+        let (limit, mut budget) = (self.limit(), EVICTIONS_PER_CALL + mutations.len());
+        // A mutation needs more when the record that it replaces was evicted.
+        while self.free((needed_bytes(self), limit), None, &mut budget, now)? {}
+        Ok(())
+    }
+
+    /// The memory that a write may fill. It leaves the room that was made for waiting writes.
+    fn limit(&self) -> u64 {
+        let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
+        if self.waiters.queue.is_empty() { max_bytes } else { max_bytes.min(self.memory_bytes()) }
+    }
+
+    /// Evicts until `needed_bytes` fit below `limit`, within the budget. Returns true when it has evicted a record.
+    fn free(
+        &mut self,
+        (needed_bytes, limit): (u64, u64),
+        kept: Option<Token>,
+        budget: &mut usize,
+        now: WallTime,
+    ) -> Result<bool, Error> {
+        let fits =
+            |store: &Self, bytes| needed_bytes == 0 || store.memory_bytes() + needed_bytes <= bytes;
+        if fits(self, limit) {
+            return Ok(false);
+        }
+        let before = *budget;
+        // The memory of cleared tables comes first: it costs no record.
+        if self.demolitions.is_empty() && self.can_free(needed_bytes, kept) {
+            while *budget > 0 && !fits(self, limit) && self.evict(kept, now) {
+                *budget -= 1;
             }
-            if evictions_left == 0 || !self.evict(None, now) {
-                return Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes });
-            }
-            evictions_left -= 1;
+        }
+        let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
+        if fits(self, max_bytes) {
+            return Ok(*budget < before);
+        }
+        Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
+    }
+
+    /// True while there is something to free, and `needed_bytes` would fit without any record but `kept`.
+    fn can_free(&self, needed_bytes: u64, kept: Option<Token>) -> bool {
+        let kept = kept.and_then(|token| self.table.find_token(token));
+        let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
+        let least =
+            needed_bytes + sketch_bytes + kept.map_or(0, |place| self.table.bytes_at(place));
+        let totals = self.table.totals();
+        let count =
+            if is_volatile(self.eviction) { totals.expiring_key_count } else { totals.key_count };
+        let spared = kept.is_some_and(|place| self.is_candidate(self.table.item(place)));
+        self.eviction != Eviction::Refuse
+            && self.memory_bytes_max.is_none_or(|max_bytes| least < max_bytes)
+            && (count > u64::from(spared) || !self.demolitions.is_empty())
+    }
+
+    /// Turns the refusal of a write into a ticket, if later turns can make room for it.
+    #[cold]
+    pub(super) fn wait_for_room(
+        &mut self,
+        refusal: Error,
+        kept: Option<Token>,
+        now: WallTime,
+    ) -> Error {
+        let Error::OutOfMemory { needed_bytes, .. } = refusal else { return refusal };
+        if !self.can_free(needed_bytes, kept) {
+            return refusal;
+        }
+        self.waiters.ticket_count += 1;
+        let ticket = Ticket(self.waiters.ticket_count);
+        self.waiters.queue.push_back(Waiter { ticket, needed_bytes, kept, asked_at: now });
+        Error::Busy(ticket)
+    }
+
+    /// Evicts some records for the write that has waited longest.
+    pub(super) fn evict_for_waiter(&mut self) {
+        let Some(&Waiter { ticket, needed_bytes, kept, asked_at }) = self.waiters.queue.front()
+        else {
+            return;
+        };
+        let (limit, mut budget) = (self.memory_bytes_max.unwrap_or(u64::MAX), EVICTIONS_PER_CALL);
+        let has_room = self.free((needed_bytes, limit), kept, &mut budget, asked_at).is_ok();
+        if has_room || !self.can_free(needed_bytes, kept) {
+            self.waiters.queue.pop_front();
+            self.waiters.ready.push_back(ticket);
         }
     }
 
@@ -142,29 +233,12 @@ impl MemoryStorage {
         }
     }
 
-    /// Evicts one record, but not that of the token `kept`. Returns false when there is none.
+    /// Evicts one record, but not that of the token `kept`. Returns false when it finds none.
     pub(super) fn evict(&mut self, kept: Option<Token>, now: WallTime) -> bool {
-        if self.eviction == Eviction::Refuse {
-            return false;
+        let Some(place) = self.sample_victim(kept, now) else { return false };
+        if let Some(lfu) = &mut self.lfu {
+            lfu.sketch.set_key_count(self.table.totals().key_count);
         }
-        let key_count = self.table.totals().key_count;
-        let candidate = self.lfu.as_mut().and_then(|lfu| lfu.leave_window(key_count));
-        let candidate = candidate.filter(|token| Some(*token) != kept);
-        let candidate = candidate.and_then(|token| self.table.find_token(token));
-        let candidate = candidate.filter(|place| is_live(self.table.item(*place), now));
-        let victim = match (candidate, self.sample_victim(kept, now)) {
-            (Some(candidate), Some(victim)) => {
-                let newcomer_is_used_more = self.use_count(candidate) > self.use_count(victim);
-                Some(if newcomer_is_used_more { victim } else { candidate })
-            }
-            (candidate, victim) => victim.or(candidate),
-        };
-        let Some(victim) = victim else { return false };
-        self.evict_at(victim, now);
-        true
-    }
-
-    fn evict_at(&mut self, place: Place, now: WallTime) {
         let item = self.table.item(place);
         if is_expired(item, now) {
             self.counters.expired_count += 1;
@@ -175,37 +249,46 @@ impl MemoryStorage {
             self.floor = self.floor.max(item.version());
         }
         self.table.remove(place);
+        true
     }
 
-    fn use_count(&self, place: Place) -> u8 {
-        let token = self.table.token_of(self.table.item(place));
-        self.frequency_of(token)
+    fn is_candidate(&self, item: Item<'_>) -> bool {
+        !item.is_tombstone() && (!is_volatile(self.eviction) || item.expires_at().is_some())
     }
 
-    fn frequency_of(&self, token: Token) -> u8 {
-        self.lfu.as_ref().map_or(0, |lfu| lfu.frequency(token))
+    /// The worth of a record by the policy: the smallest goes first.
+    fn worth(&self, token: Token, place: Place, now: WallTime) -> (u64, u64) {
+        let item = self.table.item(place);
+        let written = item.version().timestamp;
+        match (&self.lfu, self.eviction) {
+            (Some(lfu), _) => ((written > lfu.steps[0]).into(), lfu.sketch.frequency(token).into()),
+            (None, Eviction::Lru | Eviction::VolatileLru) => {
+                ((STAMP_AGE_MAX - stamp_age(Table::stamp(place), now)).into(), written.0)
+            }
+            (None, Eviction::VolatileTtl) => (item.expires_at().map_or(0, WallTime::as_millis), 0),
+            (None, _) => (0, 0),
+        }
     }
 
-    /// The least used of a few random records, or one that has expired.
+    /// The least valuable of a few random records, or one that has expired.
     fn sample_victim(&mut self, kept: Option<Token>, now: WallTime) -> Option<Place> {
-        let mut least: Option<(u8, Place)> = None;
+        let mut least: Option<((u64, u64), Place)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
             for place in self.table.draw_neighbours(&mut self.rng) {
                 let item = self.table.item(place);
-                let token = self.table.token_of(item);
-                if item.is_tombstone() || Some(token) == kept {
-                    continue;
-                }
+                let token = self.is_candidate(item).then(|| self.table.token_of(item));
+                let Some(token) = token.filter(|token| Some(*token) != kept) else { continue };
                 if is_expired(item, now) {
                     return Some(place);
                 }
-                let frequency = self.frequency_of(token);
-                if least.is_none_or(|(smallest, _)| frequency < smallest) {
-                    least = Some((frequency, place));
+                let worth = self.worth(token, place, now);
+                if least.is_none_or(|(smallest, _)| worth < smallest) {
+                    least = Some((worth, place));
                 }
                 sampled += 1;
-                if sampled == SAMPLE_LEN {
+                // No record is worth less than nothing.
+                if sampled == SAMPLE_LEN || worth == (0, 0) {
                     return least.map(|(_, place)| place);
                 }
             }
@@ -213,8 +296,11 @@ impl MemoryStorage {
         least.map(|(_, place)| place).or_else(|| {
             let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
             self.table.first_place(segment, bucket, SEARCH_SLOTS, |item| {
-                !item.is_tombstone() && Some(self.table.token_of(item)) != kept
+                self.is_candidate(item) && Some(self.table.token_of(item)) != kept
             })
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

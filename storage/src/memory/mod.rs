@@ -26,14 +26,14 @@ use fastrand::Rng;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Options, Record, Records,
-    Replicable, Stats, Step, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Options, ReadError, Record,
+    Records, Replicable, Stats, Step, Ticket, Tombstones,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
     Demolition, Locator, Place, Sweep, Table, TokenOf, is_expired, stamp_age, stamp_at,
 };
-use eviction::Lfu;
+use eviction::{Lfu, Waiters};
 
 /// Slots of a cleared table that each write frees.
 const RECLAIMED_PER_WRITE: usize = 32;
@@ -62,6 +62,7 @@ pub struct MemoryStorage {
     memory_bytes_max: Option<u64>,
     eviction: Eviction,
     lfu: Option<Lfu>,
+    waiters: Waiters,
     rng: Rng,
     sweep: Sweep,
     demolitions: VecDeque<Demolition>,
@@ -95,6 +96,7 @@ impl MemoryStorage {
             memory_bytes_max: None,
             eviction: Eviction::Refuse,
             lfu: None,
+            waiters: Waiters::default(),
             rng: Rng::with_seed(options.seed),
             sweep: Sweep::default(),
             demolitions: VecDeque::new(),
@@ -124,7 +126,7 @@ impl MemoryStorage {
 
     fn memory_bytes(&self) -> u64 {
         let demolitions: u64 = self.demolitions.iter().map(Demolition::bytes).sum();
-        let lfu = self.lfu.as_ref().map_or(0, Lfu::bytes);
+        let lfu = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         self.table.memory_bytes() + demolitions + lfu
     }
 
@@ -171,7 +173,7 @@ impl MemoryStorage {
         } else {
             self.table.insert(token, mutation, stamp_at(now));
             if let Some(lfu) = &mut self.lfu {
-                lfu.admit(token, self.table.totals().key_count);
+                lfu.admit(mutation.version.timestamp, self.table.totals().key_count);
             }
         }
         Ok(())
@@ -222,7 +224,7 @@ impl MemoryStorage {
     #[inline]
     pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<Place> {
         if let Some(lfu) = &mut self.lfu {
-            lfu.record(token);
+            lfu.sketch.record(token);
         }
         let place = self.find_live(token, key, now)?;
         self.table.set_stamp(place, stamp_at(now));
@@ -311,7 +313,7 @@ impl Records for MemoryStorage {
     #[inline]
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         if let Some(lfu) = &mut self.lfu {
-            lfu.record(token);
+            lfu.sketch.record(token);
         }
         let found = self.table.find(token, key);
         let Some(place) = found.filter(|place| is_live(self.table.item(*place), now)) else {
@@ -360,11 +362,12 @@ impl Records for MemoryStorage {
         } else {
             if let Some(lfu) = &mut self.lfu
                 // A key that is written because it was missed was counted by the lookup.
-                && (replaced || lfu.frequency(token) == 0)
+                && (replaced || lfu.sketch.frequency(token) == 0)
             {
-                lfu.record(token);
+                lfu.sketch.record(token);
             }
-            self.apply_value(token, mutation, place, now)?;
+            self.apply_value(token, mutation, place, now)
+                .map_err(|refusal| self.wait_for_room(refusal, Some(token), now))?;
         }
         Ok(Applied::Won { replaced })
     }
@@ -374,6 +377,7 @@ impl Records for MemoryStorage {
             check_size(mutation)?;
         }
         self.make_room_for_all(mutations, now)
+            .map_err(|refusal| self.wait_for_room(refusal, None, now))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -390,15 +394,20 @@ impl Records for MemoryStorage {
     fn prefetch(&self, tokens: &[Token]) {
         self.table.prefetch(tokens);
     }
+
+    fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
+        self.waiters.ready.pop_front().map(|ticket| (ticket, Ok(())))
+    }
 }
 
 impl Log for MemoryStorage {
     fn turn(&mut self, _: Instant) {
         self.reclaim(RECLAIMED_PER_TURN);
+        self.evict_for_waiter();
     }
 
     fn turn_due_at(&self) -> Option<Instant> {
-        self.is_reclaiming().then_some(Instant::ZERO)
+        (self.is_reclaiming() || !self.waiters.is_empty()).then_some(Instant::ZERO)
     }
 }
 
@@ -529,7 +538,7 @@ impl Keyspace for MemoryStorage {
     }
 
     fn frequency(&self, token: Token) -> Option<u8> {
-        self.lfu.as_ref().map(|lfu| lfu.frequency(token))
+        self.lfu.as_ref().map(|lfu| lfu.sketch.frequency(token))
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
@@ -572,10 +581,8 @@ impl Keyspace for MemoryStorage {
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
         self.memory_bytes_max = memory_bytes_max;
         self.eviction = eviction;
-        self.lfu = match eviction {
-            Eviction::Refuse => None,
-            Eviction::Lfu => Some(Lfu::resized(self.lfu.take(), memory_bytes_max)),
-        };
+        let counts_uses = matches!(eviction, Eviction::Lfu | Eviction::VolatileLfu);
+        self.lfu = counts_uses.then(|| Lfu::resized(self.lfu.take(), memory_bytes_max));
     }
 }
 

@@ -347,18 +347,6 @@ fn a_skewed_load_hits_more_often_than_the_share_of_keys_that_fit() {
 }
 
 #[test]
-fn a_record_too_large_for_the_bound_is_refused_after_a_bounded_number_of_evictions() {
-    let mut store = bounded(1 << 20, Eviction::Lfu);
-    for number in 0..10_000 {
-        write(&mut store, &set(number, 10, number + 1));
-    }
-    let evicted = store.stats().evicted_count;
-    assert!(!write(&mut store, &set(1, 2 << 20, 20_000)));
-    assert!(store.stats().evicted_count - evicted <= 1_024);
-    store.table.assert_invariants();
-}
-
-#[test]
 fn the_oldest_stamp_is_told_in_seconds() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     write(&mut store, &set(1, 5, 1));

@@ -73,7 +73,7 @@ fn what_is_not_understood_is_named_with_what_is_allowed() {
 
     let said = refusal(&run(command(&["--cores", "many"])));
     assert!(said.contains("--cores") && said.contains("whole number"), "{said}");
-    let said = refusal(&run(command(&["--eviction", "lru"])));
+    let said = refusal(&run(command(&["--eviction", "oldest"])));
     assert!(said.contains("noeviction or lfu"), "{said}");
     let said = refusal(&run(command(&["--config", "/nonexistent/file"])));
     assert!(said.contains("/nonexistent/file"), "{said}");

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gridkv_storage::{Durability, Eviction};
+use gridkv_storage::Durability;
 
 use super::session::describe;
 use super::{Failure, SessionCall, TaskCall, integer, is_word, text};
@@ -21,10 +21,6 @@ pub(super) fn redis_settings(
     listen: Option<SocketAddr>,
 ) -> Vec<(&'static str, String)> {
     let socket = settings.listen.iter().find_map(ClientAddress::path);
-    let policy = match settings.eviction {
-        Eviction::Refuse => "noeviction",
-        Eviction::Lfu => "allkeys-lfu",
-    };
     let threshold = settings
         .slowlog_threshold
         .map_or_else(|| "-1".to_owned(), |threshold| threshold.as_micros().to_string());
@@ -47,7 +43,7 @@ pub(super) fn redis_settings(
         ("dir", settings.data.display().to_string()),
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", settings.max_memory.unwrap_or(0).to_string()),
-        ("maxmemory-policy", policy.to_owned()),
+        ("maxmemory-policy", settings.eviction.name().to_owned()),
         ("notify-keyspace-events", if has_changes { "KEg$" } else { "" }.to_owned()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
         ("proto-max-bulk-len", settings.max_value.to_string()),
@@ -102,7 +98,6 @@ fn own_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
         "cluster-secret" => ("cluster_secret", value.to_owned()),
         "maxmemory" if value == "0" => ("max_memory", "none".to_owned()),
         "maxmemory" => ("max_memory", redis_bytes(value)),
-        "maxmemory-policy" if value.ends_with("-lfu") => ("eviction", "lfu".to_owned()),
         "maxmemory-policy" => ("eviction", value.to_owned()),
         "maxclients" => ("max_clients", value.to_owned()),
         "timeout" => ("client_timeout", format!("{value}s")),

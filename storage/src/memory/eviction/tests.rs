@@ -1,0 +1,174 @@
+//! Stores at their memory limit.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, NodeId, Version};
+
+use super::*;
+use crate::backend::{Keyspace, Log, Lookup, Options, Records};
+use crate::contract::{options, token_of};
+
+/// A store whose keys are numbers.
+struct Cache {
+    store: MemoryStorage,
+    now: WallTime,
+    write_count: u64,
+    /// Time to live of the next writes.
+    ttl: Option<Duration>,
+}
+
+impl Cache {
+    fn new(bytes: u64, eviction: Eviction) -> Self {
+        let options =
+            Options { memory_bytes_max: Some(bytes), eviction, ..options(Tombstones::Drop) };
+        let now = WallTime::from_millis(1_700_000_000_000);
+        Self { store: MemoryStorage::new(&options), now, write_count: 0, ttl: None }
+    }
+
+    fn try_write(&mut self, number: u64, len: usize) -> Result<(), Error> {
+        self.write_count += 1;
+        let version = Version { timestamp: Timestamp(self.write_count), node: NodeId(1) };
+        let (key, value, expires_at) =
+            (&number.to_le_bytes(), vec![7; len], self.ttl.map(|it| self.now + it));
+        let mutation = Mutation { key, value: Some(&value), version, expires_at };
+        self.store.apply(token_of(key), &mutation, self.now).map(drop)
+    }
+
+    /// Writes as a core does, which waits for tickets.
+    fn write(&mut self, number: u64, len: usize) -> Result<(), Error> {
+        loop {
+            match self.try_write(number, len) {
+                Err(Error::Busy(_)) => while self.turn().is_none() {},
+                result => return result,
+            }
+        }
+    }
+
+    fn turn(&mut self) -> Option<Ticket> {
+        assert!(self.store.turn_due_at().is_some(), "the core would sleep");
+        let before = self.store.stats().evicted_count;
+        self.store.turn(Instant::ZERO);
+        assert!(self.store.stats().evicted_count - before <= EVICTIONS_PER_CALL as u64);
+        self.store.poll_ready().map(|(ticket, _)| ticket)
+    }
+
+    fn fill(&mut self, numbers: Range<u64>, len: usize) {
+        numbers.for_each(|number| self.write(number, len).unwrap());
+    }
+
+    fn read(&mut self, number: u64) -> bool {
+        let key = &number.to_le_bytes();
+        self.store.get(token_of(key), key, self.now) != Lookup::Absent
+    }
+
+    fn percent_left(&self, numbers: Range<u64>) -> usize {
+        let is_there =
+            |key: &[u8; 8]| self.store.peek(token_of(key), key, self.now) != Lookup::Absent;
+        numbers.clone().map(u64::to_le_bytes).filter(is_there).count() * 100 / numbers.count()
+    }
+}
+
+/// The bounds are what Valkey 9.1.2 keeps with `allkeys-lfu`, among 134,000 keys that were read once.
+#[test]
+fn new_keys_outlive_later_writes() {
+    for eviction in [Eviction::Lfu, Eviction::Lru] {
+        let mut cache = Cache::new(12 << 20, eviction);
+        cache.fill(0..140_000, 62);
+        assert!((0..140_000).filter(|number| cache.read(*number)).count() < 140_000);
+        cache.fill(200_000..202_000, 62);
+        for (later, least) in
+            [(0..500, 92), (500..2_000, 90), (2_000..5_000, 80), (5_000..20_000, 51)]
+        {
+            cache.fill(300_000 + later.start..300_000 + later.end, 62);
+            let left = cache.percent_left(200_000..202_000);
+            assert!(left >= least, "{eviction:?}: {left} % after {} writes", later.end);
+        }
+    }
+}
+
+/// Redis 8.2.3 finds 77 % in the hundredth round with values of 10,000 bytes.
+#[test]
+fn hot_keys_change_as_fast_at_any_size() {
+    for len in [1_000, 10_000, 100_000] {
+        let mut cache = Cache::new(8 << 20, Eviction::Lfu);
+        let count = (6 << 20) / len as u64;
+        for (numbers, round_count) in [(0..count, 20), (count..2 * count, 40)] {
+            for number in (0..round_count).flat_map(|_| numbers.clone()) {
+                if !cache.read(number) {
+                    cache.write(number, len).unwrap();
+                }
+            }
+        }
+        assert!(cache.percent_left(count..2 * count) >= 95, "values of {len} bytes");
+    }
+}
+
+#[test]
+fn lru_keeps_records_that_were_read() {
+    let mut cache = Cache::new(1 << 20, Eviction::Lru);
+    cache.fill(0..7_000, 100);
+    cache.now = cache.now + Duration::from_secs(2);
+    assert!((0..1_000).all(|number| cache.read(number)));
+    cache.fill(7_000..10_000, 100);
+    assert!(cache.percent_left(0..1_000) >= 98);
+    assert!(cache.percent_left(1_000..2_000) < 50);
+}
+
+#[test]
+fn volatile_policies_spare_records_without_expiry() {
+    for (name, eviction) in Eviction::NAMED.into_iter().filter(|(_, it)| is_volatile(*it)) {
+        assert_eq!(eviction.name(), name);
+        let mut cache = Cache::new(4 << 20, eviction);
+        cache.ttl = Some(Duration::from_secs(60));
+        cache.fill(1_000_000..1_050_000, 100);
+        cache.ttl = None;
+        let count = (0..).take_while(|number| cache.write(*number, 100).is_ok()).count() as u64;
+        let stats = cache.store.stats();
+        assert_eq!((stats.key_count, stats.expiring_key_count), (count, 0), "{name}");
+    }
+}
+
+#[test]
+fn volatile_ttl_evicts_what_ends_first() {
+    let mut cache = Cache::new(1 << 20, Eviction::VolatileTtl);
+    for (numbers, seconds) in [(0..2_000, 600), (2_000..20_000, 60)] {
+        cache.ttl = Some(Duration::from_secs(seconds));
+        cache.fill(numbers, 100);
+    }
+    assert!(cache.percent_left(0..2_000) >= 99);
+}
+
+/// Small writes go on meanwhile, more of them than a turn evicts.
+#[test]
+fn large_write_waits_for_its_room() {
+    let mut cache = Cache::new(4 << 20, Eviction::Lfu);
+    cache.fill(1..100_000, 20);
+    let Err(Error::Busy(ticket)) = cache.try_write(0, 2 << 20) else { panic!("it has to wait") };
+    let ready = (100..200).find_map(|turn| {
+        cache.fill(turn * 2_000..(turn + 1) * 2_000, 20);
+        cache.turn()
+    });
+    assert_eq!((ready, cache.try_write(0, 2 << 20)), (Some(ticket), Ok(())));
+    assert!((3 << 20..=4 << 20).contains(&cache.store.stats().memory_bytes));
+}
+
+#[test]
+fn oversized_write_evicts_nothing() {
+    let mut cache = Cache::new(1 << 20, Eviction::Lfu);
+    cache.fill(0..5_000, 100);
+    assert!(matches!(cache.try_write(1, 1 << 20), Err(Error::OutOfMemory { .. })));
+    assert_eq!(cache.percent_left(0..5_000), 100);
+}
+
+#[test]
+fn cleared_memory_is_freed_before_any_record() {
+    let mut cache = Cache::new(4 << 20, Eviction::Lfu);
+    cache.fill(0..50_000, 100);
+    cache
+        .store
+        .clear(Version { timestamp: Timestamp(cache.write_count), node: NodeId(2) })
+        .unwrap();
+    cache.fill(0..30, 100_000);
+    assert_eq!(cache.percent_left(0..30), 100);
+}
