@@ -83,9 +83,6 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     };
     let count = len_integer(len) * (8 / unit);
     let (start, end) = (integer(words[0])?, words.get(1).map_or(Ok(-1), |word| integer(word))?);
-    if start < 0 && end < 0 && start > end {
-        return Ok(None);
-    }
     let from_start = |index: i64| if index < 0 { (count + index).max(0) } else { index };
     let (start, end) = (from_start(start), from_start(end).min(count - 1));
     if start > end {
@@ -105,7 +102,10 @@ pub(super) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     let range = if words.is_empty() {
         (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
     } else {
-        parse_range(words, value.len())?
+        // Two ends before the value are both its first byte. Only BITCOUNT looks at their order.
+        let end = |at: usize| words.get(at).and_then(|word| integer(word).ok());
+        let is_reversed = end(0).zip(end(1)).is_some_and(|(start, end)| end < start && start < 0);
+        parse_range(words, value.len())?.filter(|_| !is_reversed)
     };
     let count = range.map_or(0, |(first, last)| {
         let bytes = &value[byte_of(first)..=byte_of(last)];
@@ -479,23 +479,25 @@ pub(super) fn field(call: &mut KeyCall<'_, '_>) -> Result {
                 FieldStep::Set(field, number, overflow) => {
                     let new = field.fit(field.read(*number), *overflow);
                     replies.push(new.map(|_| field.get(value)));
-                    let Some(new) = new else { continue };
                     (field, new)
                 }
                 FieldStep::Add(field, delta, overflow) => {
                     let sum = i128::from(field.get(value)) + i128::from(*delta);
                     let new = field.fit(sum, *overflow);
                     replies.push(new);
-                    let Some(new) = new else { continue };
                     (field, new)
                 }
             };
+            // As in Redis, the value grows even for a step that fails.
             if value.len() < field.value_bytes() {
                 check_len(field.value_bytes(), bytes_max)?;
                 value.resize(field.value_bytes(), 0);
+                is_written = true;
             }
-            field.set(value, new);
-            is_written = true;
+            if let Some(new) = new.filter(|new| *new != field.get(value)) {
+                field.set(value, new);
+                is_written = true;
+            }
         }
         Ok::<_, Failure>((is_written, replies))
     })?;

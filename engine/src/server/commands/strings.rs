@@ -79,12 +79,8 @@ impl Unit {
             Self::SecondsAt | Self::MillisAt => millis,
         };
         let at = u64::try_from(at.max(0)).ok()?;
-        let is_far = at > WallTime::MAX.as_millis();
-        match self {
-            Self::Seconds | Self::Millis if is_far => None,
-            // A time beyond the largest is replaced by it.
-            _ => Some(WallTime::from_millis(at.min(WallTime::MAX.as_millis()))),
-        }
+        // A time beyond the largest is replaced by it: clients write "for ever" so.
+        Some(WallTime::from_millis(at.min(WallTime::MAX.as_millis())))
     }
 }
 
@@ -246,7 +242,10 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
         _ => return Err(Failure::Syntax),
     };
     get(call)?;
-    if let Some(expires_at) = expires_at {
+    let Some(expires_at) = expires_at else { return Ok(()) };
+    // PERSIST of a key without an expiry is no write, which would abort those who watch it.
+    if expires_at.is_some() || call.shard.look(call.key)?.is_some_and(|it| it.expires_at.is_some())
+    {
         call.shard.set_expiry(call.key, expires_at)?;
     }
     Ok(())

@@ -1,0 +1,306 @@
+#!/usr/bin/env python3
+"""Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
+
+    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N]
+
+Each case begins with empty stores, and ends by reading all keys. The first difference that has no reason in KNOWN is
+shrunk to the fewest commands and words, and printed; the status is 1 then.
+"""
+
+import argparse
+import collections
+import contextlib
+import math
+import random
+import re
+import shlex
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+
+KEYS = ["a", "b", "c", "{a}d", ""]
+# What the lower-case words of a form stand for.
+WORDS = {
+    "key": KEYS,
+    "value": ["", "x", "hello", "hollow", "0", "1", "-1", "007", " 1", "1.5", "1e3", "\0\xff", "ab" * 40, str(2**63 - 1)],
+    "number": ["0", "1", "-1", "2", "-2", "7", "100", "-100", "255", str(2**31), str(2**63 - 1), str(-(2**63))],
+    "index": ["0", "1", "2", "3", "7", "8", "13", "100", "-1", "-2", "-9", "-100"],
+    "float": ["0", "1", "-1.5", "0.25", "1e3", ".5", "5.", "+2", "inf", "nan", "-0"],
+    "bit": ["0", "1"],
+    "type": ["u1", "i1", "u4", "i5", "u8", "i8", "i16", "u63", "i64", "u64"],
+    "offset": ["0", "3", "8", "61", "#0", "#2"],
+    "at": ["1", "4102444800", "4102444801", "0", "-1"],
+    "ms": ["1", "4102444800000", "4102444800501", "0", "-1"],
+    "pattern": ["*", "?", "[ab]", "[^a]*", "{*", "\\a", "[a-c]", ""],
+    "script": [
+        "return redis.call('GET', KEYS[1])",
+        "return redis.call('SET', KEYS[1], ARGV[1], 'NX')",
+        "return {redis.pcall('INCR', KEYS[1]), ARGV[1], 1.9, true, false}",
+    ],
+}
+# Words that take the place of any other now and then. None is a time that would pass during a case.
+STRANGE = ["", "x", "0", "-1", "+1", "01", "1.0", "NX", "xx", "GET", "EX", "KEEPTTL", "BIT", str(2**63), str(2**63 - 1)]
+EXPIRY = "EX ttl|PX ttl|EXAT at|PXAT ms"
+FIELD = "GET type offset|SET type offset number|INCRBY type offset number|OVERFLOW WRAP|OVERFLOW SAT|OVERFLOW FAIL"
+# `(a|b)` is one of them, `[a|b]` one or none.
+FORMS = f"""
+    SET key value
+    SET key value [NX|XX|IFEQ value] [GET] [{EXPIRY}|KEEPTTL]
+    SET key value ({EXPIRY}) [NX|XX]
+    (SETNX|GETSET|APPEND|DELIFEQ) key value
+    (SETEX|PSETEX) key ttl value
+    (GET|GETDEL|STRLEN|INCR|DECR|TYPE|PERSIST) key
+    GETEX key [{EXPIRY}|PERSIST]
+    (INCRBY|DECRBY) key number
+    INCRBYFLOAT key float
+    (GETRANGE|SUBSTR) key index (index|number)
+    SETRANGE key index value
+    (MSET|MSETNX) key value [key value] [key value]
+    MSETEX (1|2 key value) key value [NX|XX] [{EXPIRY}|KEEPTTL]
+    (MGET|DEL|UNLINK|EXISTS|TOUCH) key [key] [key]
+    (RENAME|RENAMENX) key key
+    COPY key key [DB 0] [REPLACE]
+    LCS key key [LEN|IDX] [MINMATCHLEN index] [WITHMATCHLEN]
+    (EXPIRE|PEXPIRE) key ttl [NX|XX] [GT|LT]
+    (EXPIREAT key at|PEXPIREAT key ms) [NX|XX] [GT|LT]
+    (TTL|PTTL|EXPIRETIME|PEXPIRETIME) key
+    SETBIT key index bit
+    GETBIT key index
+    BITCOUNT key [index|index index|index index BIT|index index BYTE]
+    BITPOS key bit [index|index index|index index BIT|index index BYTE]
+    BITOP (AND|OR|XOR|NOT) key key [key] [key]
+    BITFIELD key [{FIELD}] [{FIELD}] [{FIELD}]
+    BITFIELD_RO key [GET type offset] [{FIELD}]
+    EVAL script 1 key value
+    (KEYS pattern|DBSIZE|ECHO value|PING|SELECT 0|FLUSHDB)
+    (WATCH key|UNWATCH|EXEC|DISCARD)
+""".strip().splitlines()
+
+
+class Error(str):
+    """An error reply."""
+
+
+Difference = collections.namedtuple("Difference", "words ours theirs before valkey")
+
+
+def is_refusal(reply):
+    """True for an error about the words of a command."""
+    return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|arguments|range|size)", reply)
+
+
+def is_far(words):
+    """True when a command names a time after the year 10889."""
+    bound = 2**48 // (1 if words[0][0] == "P" or {"PX", "PXAT"} & set(words) else 1000)
+    is_timed = "EXPIRE" in words[0] or {"EX", "PX", "EXAT", "PXAT"} & set(words)
+    return is_timed and any(word.isascii() and word.isdigit() and int(word) >= bound for word in words)
+
+
+def is_back(difference):
+    """True when a watched key was absent at its WATCH, and is again at the last MULTI."""
+    before = difference.before
+    end = max(at for at, words in enumerate(before) if words == ["MULTI"])
+    watches = [(at, key) for at, words in enumerate(before) if words[0] == "WATCH" for key in words[1:]]
+
+    def is_absent(at, key):
+        return difference.valkey.run([*before[:at], ["DISCARD"], ["EXISTS", key]], "2")[-1] == 0
+
+    return any(is_absent(at, key) and is_absent(end, key) for at, key in watches)
+
+
+def repeats_option(words):
+    return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
+
+
+# The differences that are meant: the reason, and how to tell one.
+KNOWN = {
+    "Both refuse the words of a command: of two mistakes each names another, or in other words.": (
+        lambda it: is_refusal(it.ours) and is_refusal(it.theirs)
+    ),
+    "An expiry has 48 bits here: later ones become the year 10889.": (
+        lambda it: re.search("TTL|EXPIRE", it.words[0]) and any(is_far(words) for words in it.before)
+    ),
+    "An option that stands twice is a syntax error here.": (
+        lambda it: it.ours == "ERR syntax error" and repeats_option(it.words)
+    ),
+    "INCRBYFLOAT counts with 28 decimal digits here, and with 64 binary ones there.": (
+        lambda it: it.words[0] == "INCRBYFLOAT"
+        and type(it.ours) is type(it.theirs) is bytes
+        and math.isclose(float(it.ours), float(it.theirs), rel_tol=1e-15, abs_tol=1e-15)
+    ),
+    "WATCH within MULTI lets the transaction go on, as in Redis 8.": (
+        lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
+    ),
+    "EXEC with arguments is refused like any command, and does not end the transaction.": (
+        lambda it: it.ours == "ERR wrong number of arguments for 'exec' command"
+    ),
+    "WATCH does not hold beside commands over all keys, which take several steps.": (
+        lambda it: type(it.ours) is Error and "commands of several steps" in it.ours
+    ),
+    "WATCH compares versions: it does not notice a key that was absent, came, and went again.": (
+        lambda it: it.words == ["EXEC"] and type(it.ours) is list and it.theirs in ("_", "*-1") and is_back(it)
+    ),
+    "Valkey's BITFIELD saturates a SET of the smallest integer to the field's largest number.": (
+        lambda it: any({"BITFIELD", "SAT", "SET", str(-(2**63))} <= set(words) for words in [*it.before, it.words])
+    ),
+    "Valkey's MSETEX stores keys whose time has passed, and DBSIZE counts them for a moment.": (
+        lambda it: it.words == ["DBSIZE"]
+        and it.ours < it.theirs
+        and any(words[0] == "MSETEX" and {"EXAT", "PXAT"} & set(words) for words in it.before)
+    ),
+}
+
+
+def draw_command(rng):
+    def choose(group):
+        is_left_out = group[0][0] == "[" and rng.random() < 0.5
+        return "" if is_left_out else rng.choice(group[1].split("|"))
+
+    def fill(word):
+        if word == "ttl":
+            # Far apart, so that GT and LT do not depend on the time between two commands.
+            return rng.choice([str(rng.randrange(1, 10**6) * 10**5)] * 6 + ["0", "-1"])
+        return rng.choice(WORDS.get(word, [word]))
+
+    words = [fill(word) for word in re.sub(r"[(\[](.*?)[)\]]", choose, rng.choice(FORMS)).split()]
+    if rng.random() < 0.1 and words[0] != "EVAL":
+        at = rng.randint(1, len(words))
+        words[at : at + rng.randint(0, 1)] = rng.sample(STRANGE, rng.randint(0, 1))
+    # A number that has slipped behind one of these would be a time that passes during the case.
+    timed = [after for word, after in zip(words, words[1:]) if word in ("EX", "PX")]
+    timed += words[2:3] if words[0] in ("SETEX", "PSETEX") else []
+    return draw_command(rng) if any(re.fullmatch("[1-9][0-9]{0,4}", it) for it in timed) else words
+
+
+def draw_case(rng):
+    case = []
+    for _ in range(rng.randint(5, 30)):
+        if rng.random() < 0.1:
+            case += [["MULTI"], *(draw_command(rng) for _ in range(rng.randint(0, 4))), ["EXEC"]]
+        else:
+            case.append(draw_command(rng))
+    return case + [[name, key] for key in KEYS for name in ("GET", "PTTL")]
+
+
+class Server:
+    """A server of its own, and a connection to it."""
+
+    def __init__(self, stack, command):
+        place = stack.enter_context(tempfile.TemporaryDirectory())
+        path = f"{place}/socket"
+        process = subprocess.Popen([word.format(path) for word in command], stdout=subprocess.DEVNULL)
+        stack.callback(process.wait)
+        stack.callback(process.kill)
+        self.socket = stack.enter_context(socket.socket(socket.AF_UNIX))
+        while self.socket.connect_ex(path):
+            if process.poll() is not None:
+                sys.exit(f"{command[0]} does not start")
+            time.sleep(0.05)
+        self.socket.settimeout(60)
+        self.replies = self.socket.makefile("rb")
+
+    def run(self, case, protocol):
+        commands = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], *case]
+        requests = (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words) for words in commands)
+        self.socket.sendall("".join(requests).encode("latin-1"))
+        return [self.reply() for _ in commands][3:]
+
+    def reply(self):
+        line = self.replies.readline().decode("latin-1")[:-2]
+        kind, rest = line[0], line[1:]
+        if kind == "$" and rest != "-1":
+            return self.replies.read(int(rest) + 2)[:-2]
+        if kind == "*" and rest != "-1":
+            return [self.reply() for _ in range(int(rest))]
+        if kind == "%":
+            return {self.reply(): self.reply() for _ in range(int(rest))}
+        return Error(rest) if kind == "-" else int(rest) if kind == ":" else line
+
+
+def are_same(words, ours, theirs, seconds):
+    """Compares two replies that were given up to `seconds` apart."""
+    if words[0] == "KEYS" and type(ours) is type(theirs) is list:
+        return sorted(ours) == sorted(theirs)
+    if words[0].endswith(("TTL", "EXPIRETIME")) and type(ours) is type(theirs) is int and min(ours, theirs) > 0:
+        return abs(ours - theirs) <= math.ceil(seconds * (1000 if words[0][0] == "P" else 1)) + 1
+    return ours == theirs
+
+
+def answered(case, our_replies, their_replies):
+    """Each command with its place and its two replies. Those of a transaction come again at the place of EXEC."""
+    queued = []
+    for at, (words, ours, theirs) in enumerate(zip(case, our_replies, their_replies)):
+        if words == ["EXEC"] and type(ours) is type(theirs) is list and len(ours) == len(theirs) == len(queued):
+            yield from ((at, part) for part in zip(queued, ours, theirs))
+        else:
+            yield at, (words, ours, theirs)
+        if theirs == "+QUEUED":
+            queued.append(words)
+        elif (words, theirs) == (["MULTI"], "+OK"):
+            queued = []
+
+
+def find_difference(servers, case, protocol, counts):
+    """The first difference without a reason."""
+    begun = time.monotonic()
+    replies = [server.run(case, protocol) for server in servers]
+    seconds = time.monotonic() - begun
+    for at, (words, ours, theirs) in answered(case, *replies):
+        counts["replies compared"] += 1
+        if not are_same(words, ours, theirs, seconds):
+            difference = Difference(words, ours, theirs, case[:at], servers[1])
+            reason = next((reason for reason, applies in KNOWN.items() if applies(difference)), None)
+            if reason is None:
+                return difference
+            counts[reason] += 1
+            if not (is_refusal(ours) and is_refusal(theirs)):
+                # The stores may differ from here on.
+                return None
+    return None
+
+
+def shrink(case, differs):
+    """Leaves out commands, then words, while the case still differs."""
+    while True:
+        shorter = [case[:at] + case[at + 1 :] for at in reversed(range(len(case)))]
+        for at, words in enumerate(case):
+            shorter += [case[:at] + [words[:end]] + case[at + 1 :] for end in range(2, len(words))]
+        smaller = next(filter(differs, shorter), None)
+        if smaller is None:
+            return case
+        case = smaller
+
+
+def start(stack, gridkv, valkey):
+    ours = [gridkv, "--listen", "unix:{}", "--admin", "off", "--storage", "memory", "--log", "error"]
+    theirs = [valkey, "--unixsocket", "{}", "--port", "0", "--save", "", "--databases", "1"]
+    return [Server(stack, ours), Server(stack, theirs + ["--proto-max-bulk-len", "16mb"])]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("gridkv")
+    parser.add_argument("valkey")
+    parser.add_argument("--seconds", type=float, default=3600)
+    parser.add_argument("--seed", type=int, default=random.randrange(2**32))
+    options = parser.parse_args()
+    rng, counts = random.Random(options.seed), collections.Counter()
+    print(f"seed {options.seed}", flush=True)
+    with contextlib.ExitStack() as stack:
+        servers = start(stack, options.gridkv, options.valkey)
+        end = time.monotonic() + options.seconds
+        while time.monotonic() < end:
+            case, protocol = draw_case(rng), rng.choice("23")
+            if first := find_difference(servers, case, protocol, counts):
+                case = shrink(case, lambda it: find_difference(servers, it, protocol, counts))
+                words, ours, theirs, *_ = find_difference(servers, case, protocol, counts) or first
+                print(f"HELLO {protocol}", *map(shlex.join, case), sep="\n")
+                sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, Valkey {theirs!r}")
+    for what, count in counts.most_common():
+        print(f"{count:>10}  {what}")
+
+
+if __name__ == "__main__":
+    main()
