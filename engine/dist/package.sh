@@ -24,7 +24,10 @@ put 644 "$dist/alerts.yaml" usr/share/doc/gridkv/alerts.yaml
 put 644 "$dist/grafana.json" usr/share/doc/gridkv/grafana.json
 put 644 "$dist/../../LICENSE" usr/share/doc/gridkv/copyright
 mkdir -p "$root"/usr/share/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
-"$program" man | gzip -9n >"$root/usr/share/man/man1/gridkv.1.gz"
+"$program" man "$root/usr/share/man/man1"
+gzip -9n "$root"/usr/share/man/man1/*
+install -m 644 "$dist"/../docs/*.md "$root/usr/share/doc/gridkv"
+sed "1s/([^)]*)/($version)/" "$dist/changelog" | gzip -9n >"$root/usr/share/doc/gridkv/changelog.gz"
 "$program" completions bash >"$root/usr/share/bash-completion/completions/gridkv"
 "$program" completions zsh >"$root/usr/share/zsh/vendor-completions/_gridkv"
 "$program" completions fish >"$root/usr/share/fish/vendor_completions.d/gridkv.fish"

@@ -158,6 +158,9 @@ impl Engine {
     fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
         let admin = address.map(|address| Admin::start(address, self.handle())).transpose()?;
         self.admin = admin;
+        if let Some(address) = self.admin_address() {
+            self.handle().node().admin_address.get_or_init(|| address);
+        }
         Ok(())
     }
 

@@ -1,5 +1,7 @@
 //! The program `gridkv`: a node, and the tools for its data.
 
+#[expect(unsafe_code, reason = "one function of mimalloc has no wrapper in its crate")]
+mod allocator;
 mod cli;
 mod supervisor;
 
@@ -14,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use clap::error::ContextKind;
 use clap::{Arg, ArgMatches, Command};
 use gridkv::storage::{Registry, Retention};
 use gridkv::{Config, Engine, LogFormat, OPTIONS, OptionInfo};
@@ -23,10 +26,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::{EnvFilter, reload};
 
+use self::allocator::Purger;
 use self::supervisor::Supervisor;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Interval between messages about dropped lines of the log.
 const TELL_DROPPED: Duration = Duration::from_secs(10);
@@ -45,7 +46,15 @@ fn main() -> ExitCode {
             let _ = error.print();
             return ExitCode::SUCCESS;
         }
-        Err(error) => return fail(&first_paragraphs(&error.to_string())),
+        Err(error) => {
+            let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+            // The flags of tools are not those of a node.
+            let is_tool = cli::commands()
+                .any(|it| std::env::args_os().nth(1).is_some_and(|first| first == it.get_name()));
+            let hint =
+                flag.filter(|_| !is_tool).and_then(|flag| cli::redis_options::of_flag(&flag));
+            return fail(&hint.unwrap_or_else(|| first_paragraphs(&error.to_string())));
+        }
     };
     let (asked, matches) = match matches.subcommand() {
         Some((name, matches)) => (name.to_owned(), matches.clone()),
@@ -198,7 +207,10 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
     let file = matches.get_one::<String>("config").cloned();
     if let Some(file) = file.or_else(|| std::env::var("GRIDKV_CONFIG").ok()) {
         let text = std::fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?;
-        config.set_from_toml(&text, &file).map_err(|error| error.to_string())?;
+        config.set_from_toml(&text, &file).map_err(|error| {
+            cli::redis_options::of_file(&text)
+                .map_or_else(|| error.to_string(), |hint| format!("{file} is {hint}"))
+        })?;
         config.file = std::path::absolute(&file).ok();
     }
     let variables = std::env::vars_os()
@@ -293,11 +305,13 @@ fn run(
     let cpus = engine.cpus();
     tracing::info!(%listen, %admin, ?cpus, "ready");
     let mut supervisor = Supervisor::new(&engine);
+    let mut purger = Purger::new();
     while !is_asked.load(Ordering::Acquire)
         && !engine.is_shutdown_asked()
         && !engine.has_stopped_core()
     {
         std::thread::sleep(LOOK);
+        purger.tick();
         log.tell_dropped();
         log.follow(engine.log_filter());
         if is_reload_asked.swap(false, Ordering::AcqRel) {

@@ -145,7 +145,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     metric(&mut out, "uptime_seconds", "gauge", "Time since the start.", uptime);
     let sums: [(&str, &str, u64); 17] = [
         ("commands_total", "Commands begun.", counters.commands),
-        ("errors_total", "Error replies.", counters.errors),
+        ("errors_total", "Error replies.", counters.errors.total),
         ("forwarded_total", "Requests forwarded to another core.", counters.forwarded),
         ("connections_total", "Connections received.", counters.connections_received),
         (

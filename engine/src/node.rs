@@ -9,7 +9,7 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -100,6 +100,8 @@ pub(crate) struct Node {
     /// Resident bytes of the process when all cores had started, without those of recovered
     /// records.
     pub(crate) startup_bytes: AtomicU64,
+    /// The address of the admin port, once it is open.
+    pub(crate) admin_address: OnceLock<SocketAddr>,
     /// Memory of the stores after they had been opened, in bytes.
     pub(crate) recovered_bytes: AtomicU64,
     pub(crate) started_wall: WallTime,
@@ -220,10 +222,9 @@ impl Threads {
             }
         };
         let users = config.users()?;
-        let followed = config.change_log.map(|_| Followed::new(shard_count, core_count));
         let node = Arc::new(Node {
             changed: Changed::default(),
-            followed,
+            followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
             token_keys: TokenKeys::new(token_key(cluster.as_ref(), data.as_deref())),
             cluster,
             ports,
@@ -233,6 +234,7 @@ impl Threads {
             door,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
+            admin_address: OnceLock::new(),
             recovered_bytes: AtomicU64::new(0),
             started_wall,
             run_id: run_id(),

@@ -1,16 +1,17 @@
 //! Requests to the admin port of a running node.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use clap::Arg;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches};
 use gridkv_net::tls;
 
-use super::flag;
+use super::{flag, required};
 
 /// Longest valid answer, in bytes.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
@@ -57,15 +58,42 @@ pub(super) fn connect<'a>(
     Ok((user, Box::new(tls::connect(host, stream)?)))
 }
 
-/// The flag with the address of the admin port.
-pub(super) fn admin_flag() -> Arg {
-    let admin = flag(
-        "admin",
-        "ADDR",
-        "the node's admin address, https://ADDR where that speaks TLS, or USER@ADDR with GRIDKV_PASSWORD set \
-         [default: 127.0.0.1:7381]",
-    );
-    admin.default_value("127.0.0.1:7381").hide_default_value(true)
+/// The flag by which each subcommand is told its node.
+pub(super) fn node_flag() -> Arg {
+    let help = "the node's address for clients, or unix:PATH; tls://ADDR where that speaks TLS, or USER@ADDR with \
+                GRIDKV_PASSWORD set";
+    flag("node", "ADDR", help).aliases(["to", "from", "listen"]).default_value("127.0.0.1:7379")
+}
+
+/// The flags of a subcommand that uses the admin port.
+pub(super) fn admin_flags() -> [Arg; 2] {
+    let help = "the node's admin address, in place of --node; https://ADDR where that speaks TLS";
+    [node_flag(), flag("admin", "ADDR", help).default_value("127.0.0.1:7381")]
+}
+
+/// The admin address of the node that the command line names.
+///
+/// # Errors
+///
+/// The problem, in one line.
+pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
+    let is_given = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
+    if is_given("admin") || !is_given("node") {
+        return Ok(required(matches, "admin").to_owned());
+    }
+    let node = required(matches, "node");
+    let info = super::target::server_info(node)?;
+    let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
+    let bound = field("admin_address:").and_then(|it| it.parse::<SocketAddr>().ok());
+    let bound = bound.ok_or_else(|| format!("{node} has no admin port: start it with --admin"))?;
+    let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "" };
+    let bare = node.trim_start_matches("tls://");
+    let (user, place) = bare.split_at(bare.rfind('@').map_or(0, |at| at + 1));
+    // The host stays the one that was named: a loopback address of that machine would be another node here.
+    Ok(match place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) {
+        Some((host, _)) => format!("{scheme}{user}{host}:{}", bound.port()),
+        None => format!("{scheme}{user}{bound}"),
+    })
 }
 
 /// Sends a GET or a POST to the node's admin port, and returns the answer.

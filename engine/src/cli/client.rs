@@ -19,7 +19,7 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
-use super::admin::{Wire, connect};
+use super::admin::{Wire, connect, node_flag};
 use super::{flag, say};
 
 /// The levels that `GRIDKV CONSISTENCY` and `GRIDKV WITH` accept.
@@ -32,29 +32,19 @@ const CHUNK_BYTES: usize = 16 << 10;
 pub(super) fn command() -> Command {
     Command::new("cli")
         .about("asks a node as its clients do: one command, or what is typed")
-        .arg(
-            flag(
-                "to",
-                "ADDR",
-                "the node's address for clients, or unix:PATH; tls://ADDR where that speaks TLS, or USER@ADDR with \
-                 GRIDKV_PASSWORD set [default: 127.0.0.1:7379]",
-            )
-            .default_value("127.0.0.1:7379")
-            .hide_default_value(true),
-        )
+        .arg(node_flag())
         .arg(flag("level", "LEVEL", "the consistency level of what is asked").value_parser(LEVELS))
         .arg(
             Arg::new("command")
                 .value_name("COMMAND")
                 .num_args(0..)
                 .trailing_var_arg(true)
-                .allow_hyphen_values(true)
                 .help("what to ask; without it lines are read"),
         )
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let address = super::required(matches, "to");
+    let address = super::required(matches, "node");
     let level = matches.get_one::<String>("level").map(String::as_str);
     let words: Vec<&String> = matches.get_many("command").into_iter().flatten().collect();
     let done = Connection::open(address, level).and_then(|connection| {

@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use clap::{Arg, ArgMatches, Command};
 use gridkv::rdb::Entries;
 
+use super::admin::node_flag;
 use super::target::open;
-use super::{flag, human, required, say};
+use super::{human, required, say};
 
 /// Length of the mark that ends a dump on its way.
 const MARK_BYTES: usize = 40;
@@ -16,21 +17,15 @@ const MARK_BYTES: usize = 40;
 const LINE_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn command() -> Command {
-    let from = flag(
-        "from",
-        "ADDR",
-        "the node's address for clients, or unix:PATH; tls://ADDR where that speaks TLS, or USER@ADDR with \
-         GRIDKV_PASSWORD set [default: 127.0.0.1:7379]",
-    );
     Command::new("export")
         .about("writes all keys, with their expiries, to a dump.rdb for Redis and Valkey")
         .arg(Arg::new("file").value_name("FILE").required(true).help("the file to write"))
-        .arg(from.default_value("127.0.0.1:7379").hide_default_value(true))
+        .arg(node_flag())
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let file = required(matches, "file");
-    match export(file, required(matches, "from")) {
+    match export(file, required(matches, "node")) {
         Ok((count, bytes)) => {
             say(&format!("{count} keys were written to {file} ({})", human(bytes)));
             ExitCode::SUCCESS

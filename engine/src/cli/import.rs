@@ -13,6 +13,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::KEY_BYTES_MAX;
 use gridkv::rdb::{Commands, Entries, Entry, Value};
 
+use super::admin::node_flag;
 use super::target::{Refused, Target};
 use super::{flag, human, required, say};
 
@@ -54,23 +55,17 @@ const NAMED_BYTES: usize = 64;
 
 pub(super) fn command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true);
-    let to = flag(
-        "to",
-        "ADDR",
-        "the node's address for clients, or unix:PATH; tls://ADDR where that speaks TLS, or USER@ADDR with \
-         GRIDKV_PASSWORD set [default: 127.0.0.1:7379]",
-    );
     let database = flag("database", "N", "which of the file's databases [default: 0]");
     Command::new("import")
         .about("writes the strings of a dump.rdb or an append-only file to a running node")
         .arg(file.help("the file of Redis or Valkey"))
-        .arg(to.default_value("127.0.0.1:7379").hide_default_value(true))
+        .arg(node_flag())
         .arg(database.value_parser(value_parser!(u64)))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let database = matches.get_one::<u64>("database").copied().unwrap_or(0);
-    match import(required(matches, "file"), required(matches, "to"), database) {
+    match import(required(matches, "file"), required(matches, "node"), database) {
         Ok(imported) => {
             say(&imported.describe());
             ExitCode::SUCCESS

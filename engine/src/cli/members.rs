@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::admin::{admin_flag, ask};
+use super::admin::{admin_address, admin_flags, ask};
 use super::{flag, required, say};
 
 /// Interval at which a node that leaves is asked for its progress.
@@ -49,27 +49,27 @@ pub(super) fn commands() -> [Command; 8] {
                     .value_parser(humantime::parse_duration)
                     .conflicts_with("undo"),
             )
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("leave")
             .about("has a running node hand over what it keeps, and waits until it has ended")
             .arg(force("also where fewer members are left than there are to be copies of each key"))
             .arg(no_wait())
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("remove")
             .about("removes a member that is gone for good: others get copies of what it kept")
             .arg(member("its name, or its identity"))
             .arg(force("also if it is alive"))
             .arg(accept_loss(LOSS))
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("revoke")
             .about("shuts out whoever has a key, from all members and for good")
             .arg(member("the public key, or the name of the member who has it: it is removed"))
             .arg(accept_loss(LOSS))
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("cancel")
             .about("has a member stay that was to leave, or to be removed, and has not gone yet")
             .arg(member("its name, or its identity"))
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("replicas")
             .about("changes how many copies the cluster keeps of each key")
             .arg(Arg::new("count").value_name("N").required(true).help("from 1 to 16"))
@@ -78,23 +78,26 @@ pub(super) fn commands() -> [Command; 8] {
                 "M",
                 "copies with fewer of which no write is acknowledged [default: as before]",
             ))
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("repair")
             .about("has a node compare all its copies with the others' now, and waits until it has")
             .arg(no_wait())
-            .arg(admin_flag()),
+            .args(admin_flags()),
         Command::new("recover")
             .about("has a node count that waits for what it had lost, when nobody has it any more")
             .arg(
                 accept_loss("what was acknowledged and is on no other member is given up")
                     .required(true),
             )
-            .arg(admin_flag()),
+            .args(admin_flags()),
     ]
 }
 
 pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
-    let address = required(matches, "admin");
+    let address = &match admin_address(matches) {
+        Ok(address) => address,
+        Err(problem) => return crate::fail(&problem),
+    };
     let is_set =
         |flag| matches.try_get_one::<bool>(flag).ok().flatten().copied().unwrap_or_default();
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept-loss"));

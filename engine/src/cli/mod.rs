@@ -14,6 +14,7 @@ mod generated;
 mod import;
 mod keygen;
 mod members;
+pub(crate) mod redis_options;
 mod restore;
 mod snapshot;
 mod status;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use gridkv_net::resp::{Value, encode_command, parse_reply};
 
-use super::admin::{self, Wire, admin_flag, connect};
+use super::admin::{self, Wire, admin_address, admin_flags, connect};
 use super::{flag, required, say};
 
 /// Longest valid reply, in bytes.
@@ -14,20 +14,17 @@ const REPLY_BYTES_MAX: usize = 64 << 10;
 pub(super) fn command() -> Command {
     let name = Arg::new("name").value_name("NAME");
     let password = flag("password", "TEXT", "the node's password [default: GRIDKV_PASSWORD]");
-    let listen =
-        flag("listen", "ADDR", "where the node listens, or unix:PATH [default: 127.0.0.1:7379]");
     Command::new("snapshot")
         .about("has a running node take a snapshot, and prints its directory on the node")
         .arg(name.help("letters, digits, `-`, `_` and `.` [default: the time]"))
-        .arg(listen.default_value("127.0.0.1:7379").hide_default_value(true))
         .arg(password)
         .arg(
             Arg::new("cluster")
                 .long("cluster")
                 .action(ArgAction::SetTrue)
-                .help("has all members of the cluster take one, through the node at --admin"),
+                .help("has all members of the cluster take one"),
         )
-        .arg(admin_flag())
+        .args(admin_flags())
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -44,12 +41,12 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 /// The members' names and snapshot directories, one line for each.
 fn ask_all(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a snapshot of a cluster needs a name")?;
-    let taken = admin::ask(required(matches, "admin"), "POST", &format!("/snapshot?name={name}"))?;
+    let taken = admin::ask(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
     Ok(taken.trim_end().to_owned())
 }
 
 fn ask(matches: &ArgMatches) -> Result<String, String> {
-    let address = required(matches, "listen");
+    let address = required(matches, "node");
     let (user, mut stream) = connect(address, "tls://", None)?;
     let password = matches.get_one::<String>("password").cloned();
     let password = password.or_else(|| std::env::var("GRIDKV_PASSWORD").ok());

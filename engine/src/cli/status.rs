@@ -10,8 +10,8 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use serde_json::Value;
 
-use super::admin::{admin_flag, ask};
-use super::{human, required, say};
+use super::admin::{admin_address, admin_flags, ask};
+use super::{human, say};
 
 /// Interval at which the status is shown again.
 const WATCH_STEP: Duration = Duration::from_secs(2);
@@ -26,13 +26,19 @@ pub(super) fn command() -> Command {
     let (json, watch) = (flag("json"), flag("watch").conflicts_with("json"));
     Command::new("status")
         .about("says whether all is well, then shows members, shards and lags (ends with 1 if degraded, 2 if down)")
-        .arg(admin_flag())
+        .args(admin_flags())
         .arg(json.help("one JSON object instead of tables"))
         .arg(watch.help("shows it again every two seconds, until it is interrupted"))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let address = required(matches, "admin");
+    let address = &match admin_address(matches) {
+        Ok(address) => address,
+        Err(problem) => {
+            crate::fail(&problem);
+            return ExitCode::from(DOWN);
+        }
+    };
     if matches.get_flag("json") {
         // The JSON contains the verdict, so the exit status does not.
         return match ask(address, "GET", "/status") {

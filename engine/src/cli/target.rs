@@ -200,6 +200,19 @@ pub(super) fn open(address: &str) -> Result<Box<dyn Wire>, String> {
     Ok(stream)
 }
 
+/// The reply of a node to `INFO server`.
+pub(super) fn server_info(address: &str) -> Result<String, String> {
+    let mut stream = open(address)?;
+    stream.write_all(b"INFO server\r\n").map_err(|error| format!("{address}: {error}"))?;
+    match next_reply(&mut stream, &mut Vec::new()) {
+        Ok(Value::Bulk(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        Ok(Value::Error(text)) => Err(format!("{address}: {}", String::from_utf8_lossy(&text))),
+        _ => {
+            Err(format!("{address} is no address for clients: an admin address goes after --admin"))
+        }
+    }
+}
+
 /// Reads the next reply, of which `received` has the first bytes.
 fn next_reply(stream: &mut Box<dyn Wire>, received: &mut Vec<u8>) -> Result<Value, String> {
     let mut scanner = ReplyScanner::new();

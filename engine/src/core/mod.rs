@@ -28,6 +28,7 @@ pub(crate) mod claims;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
 pub(crate) mod equivalent;
+mod error_counts;
 pub(crate) mod forward;
 pub(crate) mod held;
 pub(crate) mod host;
@@ -57,6 +58,7 @@ use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
 use self::account::{Account, Effort, Kept, Owner, Unread};
+use self::error_counts::ErrorCounts;
 use self::forward::CoreLinks;
 use self::held::Held;
 use self::hot_keys::HotKeys;
@@ -285,7 +287,7 @@ pub(crate) struct Counters {
     pub(crate) connections_received: u64,
     pub(crate) connections_rejected: u64,
     pub(crate) commands: u64,
-    pub(crate) errors: u64,
+    pub(crate) errors: ErrorCounts,
     pub(crate) forwarded: u64,
     pub(crate) input_bytes: u64,
     pub(crate) output_bytes: u64,
@@ -308,7 +310,7 @@ impl Counters {
         self.connections_received += other.connections_received;
         self.connections_rejected += other.connections_rejected;
         self.commands += other.commands;
-        self.errors += other.errors;
+        self.errors.add(&other.errors);
         self.forwarded += other.forwarded;
         self.input_bytes += other.input_bytes;
         self.output_bytes += other.output_bytes;

@@ -423,6 +423,7 @@ impl Server {
         pieces: Vec<Vec<u8>>,
     ) {
         let Some(mut session) = self.take(waiter.connection) else { return };
+        world.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
         let complete = session.deliver_pieces(waiter.sequence, pieces);
         let reply_bytes = complete.1;
         world.complete(complete, &session.client);
@@ -448,7 +449,9 @@ impl Server {
     /// Handles a part of a reply from another core or a disk.
     pub(crate) fn deliver(&mut self, world: &mut World, waiter: Waiter, part: Part, bytes: &[u8]) {
         if part == Part::Failed {
-            world.counters.errors += 1;
+            world.counters.errors.count(bytes);
+        } else {
+            world.counters.errors.count_reply(bytes);
         }
         let Some(mut session) = self.take(waiter.connection) else { return };
         if let Some(complete) = session.deliver(waiter.sequence, part, bytes) {

@@ -5,7 +5,7 @@
 //! | answer | the write |
 //! |---|---|
 //! | OK | has happened: the key holds it, or a later one |
-//! | `NOQUORUM` | has not happened, and never will |
+//! | `NOQUORUM`, `LOADING` | has not happened, and never will |
 //! | anything else, or none | may have happened, or happen yet |
 //!
 //! A write with an unknown outcome is settled by a later one that has happened: that is newer,

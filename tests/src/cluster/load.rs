@@ -308,7 +308,11 @@ impl LoadClient {
             Ok(Value::Error(text)) => {
                 let mut refusal = self.pulse.refusal.lock().unwrap_or_else(PoisonError::into_inner);
                 *refusal = String::from_utf8_lossy(&text).into_owned();
-                if text.starts_with(b"NOQUORUM") { Told::Refused } else { Told::Unknown }
+                if text.starts_with(b"NOQUORUM") || text.starts_with(b"LOADING") {
+                    Told::Refused
+                } else {
+                    Told::Unknown
+                }
             }
             Err(_) => Told::Unknown,
             Ok(reply) => Told::Value(reply),

@@ -21,7 +21,7 @@ fn nodes_that_start_before_their_seed_wait_for_it() {
     for joiner in [2, 1] {
         cluster.members[joiner].start();
         let error = cluster.members[joiner].connect().ask_error("SET key value");
-        assert!(error.starts_with("NOQUORUM "), "{error}");
+        assert!(error.starts_with("LOADING "), "{error}");
     }
     cluster.start_all();
     let epochs: Vec<_> = (0..3)
@@ -242,7 +242,8 @@ fn counts_from_all_nodes_add_up() {
                             seen.push((key, found));
                         }
                         Value::Error(error) if error.starts_with(b"UNKNOWN") => unknown[key] += 1,
-                        Value::Error(error) if error.starts_with(b"NOQUORUM") => {}
+                        Value::Error(error)
+                            if error.starts_with(b"NOQUORUM") || error.starts_with(b"LOADING") => {}
                         other => panic!("{other:?}"),
                     }
                 }

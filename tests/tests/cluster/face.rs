@@ -340,3 +340,32 @@ fn of_flushes_that_are_sent_to_all_masters_one_is_carried_out() {
     assert_eq!(clients[1].ask("FLUSHALL"), ok());
     assert_eq!(clients[2].ask("GET key"), Value::Null);
 }
+
+/// Each call goes to another node, on a connection that has said that it knows of the cluster.
+#[test]
+fn clusterscan_shows_each_key_once() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
+    let mut clients: Vec<Client> =
+        cluster.members.iter_mut().map(|it| it.connect_at("all")).collect();
+    clients.iter_mut().for_each(|client| assert_eq!(client.ask("READONLY"), ok()));
+    let keys: Vec<String> = (0..300).map(|it| format!("{{{:02}}}:{it:03}", it / 20)).collect();
+    keys.iter().for_each(|key| assert_eq!(clients[0].call(&["SET", key, "v"]), ok()));
+    let mut scan = |options: &str| {
+        let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+        for at in (0..3).cycle() {
+            let reply = clients[at].ask(&format!("CLUSTERSCAN {cursor} {options}"));
+            cursor = text(&items(&reply)[0]);
+            found.extend(items(&items(&reply)[1]).iter().map(text));
+            if cursor == "0" {
+                break;
+            }
+        }
+        found.sort();
+        found
+    };
+    assert_eq!(scan("COUNT 7"), keys);
+    assert_eq!(scan("MATCH {01}*"), keys[20..40]);
+    assert_eq!(scan(&format!("SLOT {} COUNT 3", Slot::of(b"02").number())), keys[40..60]);
+    assert_eq!(clients[0].ask_error("CLUSTERSCAN 12"), "ERR Invalid cursor");
+    assert_eq!(clients[0].ask_error("SCAN 0 SLOT 1"), "ERR syntax error");
+}

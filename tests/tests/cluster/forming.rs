@@ -45,7 +45,11 @@ fn a_node_that_holds_keys_of_its_own_is_not_let_in_and_keeps_them() {
         assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
     }
     let error = cluster.members[newcomer].connect().ask_error("GET own");
-    assert!(error.starts_with("NOQUORUM "), "{error}");
+    assert!(error.starts_with("LOADING "), "{error}");
+    for (member, line) in [(newcomer, "\nloading:1"), (1, "\nloading:0")] {
+        let info = cluster.members[member].connect().ask("INFO persistence");
+        assert!(gridkv_tests::client::text(&info).contains(line), "{info:?}");
+    }
     let status = cluster.members[newcomer].status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
     assert_eq!(cluster.members[0].status()["epoch"], epoch);
@@ -182,5 +186,5 @@ fn what_a_member_says_when_it_dials_is_enough_to_form_no_second_cluster() {
     node.wait_for_log(&["not let into the cluster", "no second one is formed"]);
     let status = node.status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
-    assert!(node.connect().ask_error("SET key value").starts_with("NOQUORUM "));
+    assert!(node.connect().ask_error("SET key value").starts_with("LOADING "));
 }

@@ -31,7 +31,7 @@ fn a_node_of_another_cluster_name_is_refused() {
     cluster.members[other].arguments.extend(["--cluster-name", "other"].map(str::to_owned));
     cluster.members[other].start();
     cluster.members[other].wait_for_log(&["it belongs to a cluster of another name"]);
-    assert!(cluster.members[other].connect().ask_error("GET key").starts_with("NOQUORUM "));
+    assert!(cluster.members[other].connect().ask_error("GET key").starts_with("LOADING "));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(1));
 }
 
@@ -55,6 +55,9 @@ fn copies_for_which_there_are_no_nodes_are_refused_until_they_have_joined() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
+    gridkv_tests::until("it forms a cluster", || {
+        !client.ask_error("SET key value").starts_with("LOADING ")
+    });
     let error = client.ask_error("SET key value");
     assert!(error.starts_with("NOQUORUM "), "{error}");
     cluster.start_all();
@@ -71,7 +74,7 @@ fn a_seed_that_does_not_answer_is_tried_until_it_does() {
     let mut client = cluster.members[1].connect();
     for request in ["SET key value", "GET key", "DBSIZE"] {
         let error = client.ask_error(request);
-        assert!(error.starts_with("NOQUORUM "), "{request}: {error}");
+        assert!(error.starts_with("LOADING "), "{request}: {error}");
     }
     assert_eq!(cluster.members[1].status()["standing"], "joining");
     cluster.start_all();
@@ -129,4 +132,11 @@ fn of_two_nodes_with_one_identity_the_later_one_ends() {
     cluster.wait_until_whole();
     assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("value"));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(3));
+}
+
+#[test]
+fn member_cannot_be_told_to_evict() {
+    let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
+    let error = cluster.members[0].connect().ask_error("CONFIG SET maxmemory-policy allkeys-lfu");
+    assert!(error.contains("it needs a node alone"), "{error}");
 }

@@ -52,7 +52,7 @@ fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
     let line = cluster.members[index].wait_for_log(why);
     assert!(line.contains("WARN"), "{line}");
     let error = cluster.members[index].connect().ask_error("SET key value");
-    assert!(error.starts_with("NOQUORUM "), "{error}");
+    assert!(error.starts_with("LOADING "), "{error}");
     assert_eq!(cluster.members[index].status()["standing"], "joining");
     for member in 0..3 {
         let after = cluster.members[member].status();

@@ -115,3 +115,15 @@ fn others_are_served_during_long_blocks() {
         node.stop();
     }
 }
+
+#[test]
+fn atomic_commands_have_a_bound_on_words() {
+    let node = Node::start(SHAPES[0]);
+    let mut client = node.connect();
+    let mut ask = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());
+    assert_eq!(ask(&["BITOP", "OR"], 32_766), Value::Integer(0));
+    let refusal = Value::Error(b"ERR an atomic command has at most 32768 words".to_vec());
+    assert_eq!(ask(&["BITOP", "OR"], 32_767), refusal);
+    assert_eq!(ask(&["DEL"], 40_000), Value::Integer(0));
+    node.stop();
+}

@@ -408,3 +408,53 @@ fn who_supervises_the_program_is_told_how_it_is() {
     program.signal(Signal::TERM);
     wait_for("STOPPING=1");
 }
+
+#[test]
+fn options_of_redis_name_their_counterparts() {
+    assert!(refusal(&run(command(&["--port", "7000"]))).ends_with("use --listen HOST:PORT"));
+    let file = config_file("# port 1\nrequirepass secret\nmaxmemory 1gb\n");
+    let said = refusal(&run(command(&["--config", file.path().to_str().unwrap()])));
+    let hints = ": for maxmemory use --max-memory SIZE; for requirepass use --password TEXT";
+    assert!(said.ends_with(hints), "{said}");
+}
+
+#[test]
+fn subcommands_find_a_node_by_one_address() {
+    let program = Program::start(&[]);
+    let node = program.address.to_string();
+    let ask = |name, words: &[&str]| run(command(&[&[name, "--node", &node], words].concat()));
+    assert_eq!(ask("cli", &["INCRBY", "n", "-5"]).out, "(integer) -5\n");
+    assert!(refusal(&ask("cli", &["-p", "7000", "PING"])).contains("'-p'"));
+    assert!(ask("status", &[]).status.success());
+    assert!(ask("drain", &[]).status.success());
+    assert_eq!(program.page("/readyz").0, 503);
+}
+
+#[test]
+fn manual_has_each_page_that_it_names() {
+    let place = tempfile::tempdir().unwrap();
+    assert!(run(command(&["man", place.path().to_str().unwrap()])).status.success());
+    let first = std::fs::read_to_string(place.path().join("gridkv.1")).unwrap().replace('\\', "");
+    let named: Vec<&str> = first.lines().filter_map(|line| line.strip_suffix("(1)")).collect();
+    assert!(named.contains(&"gridkv-status"), "{named:?}");
+    for name in named {
+        assert!(place.path().join(format!("{name}.1")).exists(), "{name}");
+    }
+}
+
+#[test]
+fn errorstats_count_replies_by_code() {
+    let program = Program::start(&[]);
+    let mut client = program.connect();
+    for request in ["NOSUCH", "INCRBY a x", "INCRBY b x", "SCAN x", "RENAME a b", "EVALSHA 00 0"] {
+        client.ask_error(request);
+    }
+    client.call(&["EVAL", "return {err='MINE own'}", "0"]);
+    let counts = [
+        "# Errorstats",
+        "errorstat_ERR:count=5",
+        "errorstat_NOSCRIPT:count=1",
+        "errorstat_OTHER:count=1",
+    ];
+    assert_eq!(text(&client.ask("INFO errorstats")).lines().collect::<Vec<_>>(), counts);
+}

@@ -38,7 +38,9 @@ pub(super) fn info(call: TaskCall) -> Task {
             true => taken(&call.handle).await?,
             false => Taken::default(),
         };
-        let figures = Figures { totals, settings, taken };
+        let is_loading = call.handle.is_replicated()
+            && !call.handle.told().await.is_ok_and(|state| state.own.is_some());
+        let figures = Figures { totals, settings, taken, is_loading };
         let mut report = String::new();
         for (name, write) in SECTIONS {
             if is_wanted(name) {
@@ -63,6 +65,8 @@ struct Figures {
     settings: Vec<(&'static str, String)>,
     /// Latencies of commands, if a section needs them.
     taken: Taken,
+    /// True while the node is no member of its cluster yet.
+    is_loading: bool,
 }
 
 impl Figures {
@@ -78,7 +82,7 @@ type Section = (&'static str, fn(&mut String, &TaskCall, &Figures));
 /// Sections that are only shown if a client asks for them, or for all.
 const ON_REQUEST: [&str; 2] = ["commandstats", "latencystats"];
 
-const SECTIONS: [Section; 12] = [
+const SECTIONS: [Section; 13] = [
     ("server", info_server),
     ("clients", info_clients),
     ("memory", info_memory),
@@ -88,6 +92,7 @@ const SECTIONS: [Section; 12] = [
     ("replication", info_replication),
     ("cpu", info_cpu),
     ("commandstats", |report, _, figures| write_command_stats(report, &figures.taken)),
+    ("errorstats", info_errors),
     ("latencystats", |report, _, figures| write_latency_stats(report, &figures.taken)),
     ("cluster", info_cluster),
     ("keyspace", info_keyspace),
@@ -114,6 +119,10 @@ fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
     if let Some(door) = &node.door {
         line(report, "tls_port", door.address.port());
         line(report, "tls_certificate_ends_at", door.certificate_ends_at());
+    }
+    if let Some(address) = node.admin_address.get() {
+        line(report, "admin_address", address);
+        line(report, "admin_tls", u8::from(node.config.admin_tls));
     }
     line(report, "uptime_in_seconds", uptime);
     line(report, "uptime_in_days", uptime / 86_400);
@@ -162,7 +171,7 @@ fn human(bytes: u64) -> String {
 fn info_persistence(report: &mut String, call: &TaskCall, figures: &Figures) {
     let log = figures.totals.all.log.unwrap_or_default();
     let takes_writes = log.failed_count + log.full_count == 0;
-    line(report, "loading", 0);
+    line(report, "loading", u8::from(figures.is_loading));
     line(report, "async_loading", 0);
     let snapshots = call.handle.node().snapshots.figures();
     let seconds = |time: Option<Duration>| {
@@ -236,7 +245,7 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
     line(report, "evicted_keys", store.evicted_count);
     line(report, "keyspace_hits", store.hit_count);
     line(report, "keyspace_misses", store.miss_count);
-    line(report, "total_error_replies", counters.errors);
+    line(report, "total_error_replies", counters.errors.total);
     let refusals = &call.handle.node().users.refusals;
     for (name, reason) in [("auth", Reason::Login), ("cmd", Reason::Command), ("key", Reason::Key)]
     {
@@ -255,6 +264,12 @@ fn info_turns(report: &mut String, _: &TaskCall, figures: &Figures) {
     for (cause, took) in figures.totals.all.longest.iter() {
         let name = format!("gridkv_turn_usec_max_{}", cause.replace(':', "_"));
         line(report, &name, took.as_micros());
+    }
+}
+
+fn info_errors(report: &mut String, _: &TaskCall, figures: &Figures) {
+    for (code, count) in figures.totals.all.counters.errors.by_code() {
+        line(report, &format!("errorstat_{code}"), format_args!("count={count}"));
     }
 }
 

@@ -46,6 +46,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::replication::Why;
 use gridkv_net::resp::{Protocol, Reply};
 use smallvec::SmallVec;
 
@@ -313,6 +314,10 @@ impl fmt::Display for Failure {
             Self::Store(
                 error @ (Error::NotDurable | Error::Unknown { .. } | Error::TopologyUnknown { .. }),
             ) => write!(f, "UNKNOWN {error}"),
+            // The one code after which clients repeat a request by themselves.
+            Self::Store(error @ Error::NotApplied { why: Why::NoCluster }) => {
+                write!(f, "LOADING {error}")
+            }
             Self::Store(error @ (Error::NotApplied { .. } | Error::TopologyRefused { .. })) => {
                 write!(f, "NOQUORUM {error}")
             }
@@ -516,7 +521,6 @@ pub(crate) fn text(argument: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_cluster::replication::Why;
     use gridkv_cluster::topology::Refusal;
 
     use super::*;

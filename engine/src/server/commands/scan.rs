@@ -1,15 +1,15 @@
-//! Commands over all keys: SCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
+//! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
 //!
 //! A [`Cursor`] of SCAN stands for a token. The walk goes on from it in token order, after any writes on
 //! any core. A key that exists from the first call to the last is returned exactly once. If keys have
 //! copies on several nodes, the walk covers those of the connection's [scope](super::scope).
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use gridkv_cluster::{ShardRange, Token};
+use gridkv_cluster::{ShardRange, Slot, Token};
 use gridkv_net::resp::Reply;
 
 use super::scope::{Presence, leaders_of};
@@ -125,54 +125,120 @@ impl Wanted {
     }
 }
 
+/// The options of SCAN and CLUSTERSCAN.
+struct Scan<'a> {
+    budget: usize,
+    pattern: Option<&'a [u8]>,
+    wants_strings: bool,
+    slot: Option<Slot>,
+}
+
+impl<'a> Scan<'a> {
+    fn parse(arguments: &'a [Vec<u8>]) -> Result<Self, Failure> {
+        let mut scan = Self { budget: 10, pattern: None, wants_strings: true, slot: None };
+        for pair in arguments[2..].chunks(2) {
+            let [word, value] = pair else { return Err(Failure::Syntax) };
+            if is_word(word, "COUNT") {
+                let count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0);
+                scan.budget = count.ok_or(Failure::Syntax)?;
+            } else if is_word(word, "MATCH") {
+                scan.pattern = (value != b"*").then_some(value.as_slice());
+            } else if is_word(word, "TYPE") {
+                scan.wants_strings = is_word(value, "string");
+            } else if is_word(word, "SLOT") && is_word(&arguments[0], "CLUSTERSCAN") {
+                let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
+                let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
+                if scan.slot.replace(slot).is_some() {
+                    return Err(Failure::text("ERR SLOT option can only be specified once"));
+                }
+            } else {
+                return Err(Failure::Syntax);
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Replies with the keys from `begin` on, and with the next cursor as `show` writes it.
+    async fn reply(
+        &self,
+        call: &TaskCall,
+        walk: &Walk,
+        begin: Option<Token>,
+        show: fn(Slot, Cursor) -> String,
+    ) -> Result<(), Failure> {
+        let is_asked = |slot: Slot| self.slot.is_none_or(|it| it == slot);
+        let mut next = begin.and_then(|token| walk.enter(token));
+        let (mut budget, mut keys, mut bytes) = (self.budget, Vec::new(), 0);
+        while let Some(from) = next
+            && (budget > 0 && bytes < SCAN_BYTES || Cursor::before(from).is_none())
+        {
+            let slots = budget.clamp(1, STEP_SLOTS);
+            let step = walk.step(&call.handle, from, slots, self.pattern).await?;
+            bytes += step.keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
+            keys.extend(step.keys);
+            next = step.next.filter(|token| is_asked(token.slot()));
+            budget = budget.saturating_sub(step.cost);
+        }
+        keys.retain(|key| self.wants_strings && self.slot.is_none_or(|it| it == Slot::of(key)));
+        let cursor = next.and_then(|token| Some(show(token.slot(), Cursor::before(token)?)));
+        call.reply(|reply| {
+            reply.array(2);
+            reply.bulk(cursor.as_deref().unwrap_or("0").as_bytes());
+            write_keys(reply, &keys);
+        });
+        Ok(())
+    }
+}
+
 /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
 pub(super) fn scan(call: TaskCall) -> Task {
     Box::pin(async move {
         let cursor = std::str::from_utf8(&call.arguments[1]).ok().and_then(|it| it.parse().ok());
         let cursor: Cursor = cursor.ok_or_else(|| Failure::text("ERR invalid cursor"))?;
-        let mut budget = 10;
-        let mut pattern = None;
-        let mut are_wanted = true;
-        let mut rest = call.arguments[2..].iter();
-        while let Some(word) = rest.next() {
-            let value = rest.next().ok_or(Failure::Syntax)?;
-            if is_word(word, "COUNT") {
-                budget = match usize::try_from(integer(value)?) {
-                    Ok(count) if count > 0 => count,
-                    _ => return Err(Failure::Syntax),
-                };
-            } else if is_word(word, "MATCH") {
-                pattern = (value != b"*").then_some(value.as_slice());
-            } else if is_word(word, "TYPE") {
-                are_wanted = is_word(value, "string");
-            } else {
-                return Err(Failure::Syntax);
-            }
-        }
+        let scan = Scan::parse(&call.arguments)?;
         let walk = Walk::new(&call).await?;
-        let begin = cursor.token().and_then(|token| walk.enter(token));
-        let (mut next, mut keys, mut bytes) = (begin, Vec::new(), 0);
-        while let Some(from) = next
-            && (budget > 0 && bytes < SCAN_BYTES || Cursor::before(from).is_none())
-        {
-            let slots = budget.clamp(1, STEP_SLOTS);
-            let step = walk.step(&call.handle, from, slots, pattern).await?;
-            bytes += step.keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
-            keys.extend(step.keys);
-            next = step.next;
-            budget = budget.saturating_sub(step.cost);
-        }
-        if !are_wanted {
-            keys.clear();
-        }
-        call.reply(|reply| {
-            reply.array(2);
-            let cursor = next.and_then(Cursor::before).unwrap_or(Cursor::START);
-            reply.bulk(cursor.to_string().as_bytes());
-            write_keys(reply, &keys);
-        });
-        Ok(())
+        scan.reply(&call, &walk, cursor.token(), |_, cursor| cursor.to_string()).await
     })
+}
+
+/// For each slot, a number whose digits are a hash tag of that slot.
+static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+    let mut tags = vec![0; Slot::all().count()];
+    let (mut left, mut number) = (tags.len(), 0_u32);
+    while left > 0 {
+        number += 1;
+        let tag = &mut tags
+            [usize::from(Slot::of(itoa::Buffer::new().format(number).as_bytes()).number())];
+        left -= usize::from(*tag == 0);
+        *tag = number;
+    }
+    tags
+});
+
+/// `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1: one walk over all keys,
+/// whatever the connection's scope. A cursor reads `0-{TAG}-POSITION`. Clients send it to the master of its hash tag,
+/// though any node takes it.
+pub(super) fn cluster_scan(call: TaskCall) -> Task {
+    Box::pin(async move {
+        let scan = Scan::parse(&call.arguments)?;
+        let begin = match &call.arguments[1][..] {
+            b"0" => scan.slot.map_or(Token::MIN, Slot::first),
+            cursor => position_of(cursor).ok_or_else(|| Failure::text("ERR Invalid cursor"))?,
+        };
+        if scan.slot.is_some_and(|slot| slot != begin.slot()) {
+            return Err(Failure::text("ERR Cursor slot mismatch with SLOT argument"));
+        }
+        let walk = Walk { leaders: None, client: call.client.presence.clone() };
+        let show =
+            |slot: Slot, cursor| format!("0-{{{}}}-{cursor}", TAGS[usize::from(slot.number())]);
+        scan.reply(&call, &walk, Some(begin), show).await
+    })
+}
+
+/// The first token after a cursor of CLUSTERSCAN.
+fn position_of(cursor: &[u8]) -> Option<Token> {
+    let (_, position) = std::str::from_utf8(cursor).ok()?.strip_prefix("0-{")?.split_once("}-")?;
+    Some(position.parse::<Cursor>().ok()?.token()?.max(Slot::of(cursor).first()))
 }
 
 /// `KEYS pattern`

@@ -186,6 +186,8 @@ pub(super) static ALL: &[Command] = &[
         "Returns the members of the cluster, with slots.")),
     command(("cluster|slots", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", task(cluster::slots),
         "Returns the members of the cluster, by slots.")),
+    command(("clusterscan", -2, (0, 0, 0), READ, "generic", "9.1.0", background(scan::cluster_scan),
+        "Returns some keys of the whole cluster, and a cursor that any node takes.")),
     command(("command", -1, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session(docs::command),
         "Returns what is known about all commands.")),
     command(("commandlog", -2, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Container,

@@ -46,6 +46,8 @@ const KEY_BYTES_TURN: usize = 1 << 20;
 
 /// Largest number of words of a command without keys, which is handled in one step.
 const WORD_COUNT_MAX: usize = 10_000;
+/// The same for a command whose writes are applied in one step. `MSET`, `MGET` and `DEL` go key by key.
+const ATOMIC_WORD_COUNT_MAX: usize = 32_768;
 
 /// Number of replies from other cores that one connection may wait for: at first, and at most.
 const WINDOW_START: usize = 16;
@@ -416,7 +418,7 @@ impl Session {
                 continue;
             };
             self.client.last_command = command.name;
-            let (bytes_before, errors_before) = (self.replies.len(), world.counters.errors);
+            let (bytes_before, errors_before) = (self.replies.len(), world.counters.errors.total);
             if let Some(failure) = self.obstacle(command, arguments.len()) {
                 self.refuse(world, &failure);
             } else if !self.client.user.is_free()
@@ -428,7 +430,7 @@ impl Session {
                 self.admit(world, (command, command), parsed.token, &arguments, request.len());
             }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
-            let has_failed = world.counters.errors > errors_before;
+            let has_failed = world.counters.errors.total > errors_before;
             world.latencies.end(request.len(), reply_bytes, has_failed);
             world.note_sizes((request.len(), reply_bytes), &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
@@ -456,6 +458,10 @@ impl Session {
         let has_keys = command.keys.first > 0 || matches!(command.run, Run::With);
         if !has_keys && word_count > WORD_COUNT_MAX {
             let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} words");
+            return Some(Failure::text(text));
+        }
+        if word_count > ATOMIC_WORD_COUNT_MAX && !matches!(command.run, Run::Each(_) | Run::With) {
+            let text = format!("ERR an atomic command has at most {ATOMIC_WORD_COUNT_MAX} words");
             return Some(Failure::text(text));
         }
         if !command.takes(word_count) {
@@ -552,7 +558,7 @@ impl Session {
     }
 
     fn refuse(&mut self, world: &mut World, failure: &Failure) {
-        world.counters.errors += 1;
+        world.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_broken = true;
         }

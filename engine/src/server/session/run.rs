@@ -181,7 +181,7 @@ impl Session {
         if let Err(failure) = run(call) {
             let out = self.replies.buffer();
             out.truncate(before);
-            world.counters.errors += 1;
+            world.counters.errors.count(failure.to_string());
             if failure == Failure::WrongPassword {
                 return self.refuse_later(world, &failure);
             }
@@ -293,8 +293,8 @@ impl Session {
     #[inline]
     fn end_local(&mut self, world: &mut World, before: usize, part: Part, hold: Option<Hold>) {
         if part == Part::Failed {
-            world.counters.errors += 1;
             let out = self.replies.buffer();
+            world.counters.errors.count(&out[before..]);
             let failure = text(&out[before..]);
             out.truncate(before);
             Reply::new(out, self.client.protocol).error(failure);
@@ -421,7 +421,7 @@ impl Session {
         arguments: &[&[u8]],
     ) {
         if world.node.ports[core].is_stopped() {
-            world.counters.errors += 1;
+            world.counters.errors.count(Failure::CoreStopped.to_string());
             self.replies.fail(sequence, &Failure::CoreStopped);
             return;
         }

@@ -240,6 +240,7 @@ impl Session {
         let hold = holds.pop();
         assert!(holds.is_empty(), "one log was looked at");
         let reply = reply_of(result.map_err(Failure::from), block.is_multi(), protocol);
+        world.counters.errors.count_reply(&reply);
         if !self.is_mute() {
             let out = self.replies.buffer();
             let before = out.len();
@@ -265,8 +266,10 @@ impl Session {
         {
             return self.start(world, (block.name(), run, urgency), &block.words(0));
         }
-        let refusal = if !watches.is_empty() {
-            "WATCH holds for a block on the one key that is watched, in a cluster and with commands of several steps"
+        let refusal = if !watches.is_empty() && !block.is_joint() {
+            "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
+        } else if !watches.is_empty() {
+            "WATCH holds in a cluster only for a block on the one key that is watched"
         } else if world.settings.cluster.is_multi_strict {
             "its keys have copies on several nodes, and this node is told to run no such block (multi)"
         } else {

@@ -1,0 +1,70 @@
+//! Hints for operators who bring the flags or the `redis.conf` of Redis or Valkey.
+
+/// Their options, with what takes their place.
+const COUNTERPARTS: [(&str, &str); 27] = [
+    ("aclfile", "--acl-file FILE"),
+    ("appendfsync", "--durability commit|interval:1s|none"),
+    ("appendonly", "--storage file|memory"),
+    ("bind", "--listen HOST:PORT"),
+    ("cluster-announce-ip", "--announce HOST:PORT"),
+    ("cluster-enabled", "--cluster HOST:PORT"),
+    ("dbfilename", "gridkv import FILE"),
+    ("dir", "--data DIR"),
+    ("io-threads", "--cores N"),
+    ("latency-monitor-threshold", "--latency-threshold TIME"),
+    ("loglevel", "--log FILTER"),
+    ("maxclients", "--max-clients N"),
+    ("maxmemory", "--max-memory SIZE"),
+    ("maxmemory-policy", "--eviction POLICY"),
+    ("notify-keyspace-events", "--change-log SIZE"),
+    ("port", "--listen HOST:PORT"),
+    ("proto-max-bulk-len", "--max-value SIZE"),
+    ("replicaof", "--join HOST:PORT"),
+    ("requirepass", "--password TEXT"),
+    ("save", "--snapshot-every TIME"),
+    ("slowlog-log-slower-than", "--slowlog-threshold TIME"),
+    ("timeout", "--client-timeout TIME"),
+    ("tls-ca-cert-file", "--tls-ca FILE"),
+    ("tls-cert-file", "--tls-cert FILE"),
+    ("tls-key-file", "--tls-key FILE"),
+    ("tls-port", "--tls-listen HOST:PORT"),
+    ("unixsocket", "--listen unix:PATH"),
+];
+
+/// The hint for an unknown flag, if Redis has it.
+pub(crate) fn of_flag(flag: &str) -> Option<String> {
+    let name = flag.strip_prefix("--")?;
+    let (_, ours) = COUNTERPARTS.iter().find(|(theirs, _)| *theirs == name)?;
+    Some(format!("{flag} is an option of Redis: use {ours}"))
+}
+
+/// The hint for a file that was refused, if it is one of Redis. It shows no values, which may be passwords.
+pub(crate) fn of_file(text: &str) -> Option<String> {
+    let sets = |line: &str, name: &str| {
+        let mut words = line.split_whitespace();
+        words.next().is_some_and(|it| it.eq_ignore_ascii_case(name))
+            && words.next().is_some_and(|it| !it.starts_with('='))
+    };
+    let set = COUNTERPARTS.iter().filter(|(name, _)| text.lines().any(|line| sets(line, name)));
+    let hints: Vec<String> = set.map(|(theirs, ours)| format!("for {theirs} use {ours}")).collect();
+    (!hints.is_empty()).then(|| {
+        format!(
+            "a configuration of Redis, but TOML is needed, as `gridkv config` prints it: {}",
+            hints.join("; ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counterparts_are_options() {
+        for flag in
+            COUNTERPARTS.iter().filter_map(|(_, ours)| ours.split(' ').next()?.strip_prefix("--"))
+        {
+            assert!(gridkv::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag), "{flag}");
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Counts of error replies by their first word, for `INFO errorstats`.
+
+/// The codes of the node. The last one stands for all that scripts make up, so that these take no memory.
+const CODES: [&str; 14] = [
+    "BUSYKEY",
+    "DISKFULL",
+    "ERR",
+    "EXECABORT",
+    "LOADING",
+    "MISCONF",
+    "NOAUTH",
+    "NOPERM",
+    "NOQUORUM",
+    "NOSCRIPT",
+    "OOM",
+    "UNKNOWN",
+    "WRONGPASS",
+    "OTHER",
+];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ErrorCounts {
+    pub(crate) total: u64,
+    counts: [u64; CODES.len()],
+}
+
+impl ErrorCounts {
+    /// Counts an error by its text.
+    #[cold]
+    pub(crate) fn count(&mut self, text: impl AsRef<[u8]>) {
+        let code = text.as_ref().split(u8::is_ascii_whitespace).next();
+        let index = CODES.iter().position(|it| Some(it.as_bytes()) == code);
+        self.counts[index.unwrap_or(CODES.len() - 1)] += 1;
+        self.total += 1;
+    }
+
+    /// Counts an encoded reply, if it is an error.
+    pub(crate) fn count_reply(&mut self, reply: &[u8]) {
+        if let Some(text) = reply.strip_prefix(b"-") {
+            self.count(text);
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.total += other.total;
+        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+    }
+
+    /// The codes that have occurred, with their counts.
+    pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        CODES.into_iter().zip(self.counts).filter(|(_, count)| *count > 0)
+    }
+}

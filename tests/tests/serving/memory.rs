@@ -1,0 +1,51 @@
+//! A node at its memory limit, and one that was emptied.
+
+use gridkv_net::resp::Value;
+use gridkv_tests::client::{Client, ok};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::program::Program;
+use gridkv_tests::until;
+
+fn fill(client: &mut Client, thousands: usize, value: &str) {
+    for thousand in 0..thousands {
+        let pairs = (0..1_000).flat_map(|it| [format!("{thousand}:{it}"), value.to_owned()]);
+        let words: Vec<String> = ["MSET".to_owned()].into_iter().chain(pairs).collect();
+        assert_eq!(client.call(&words), ok());
+    }
+}
+
+#[test]
+fn full_cache_takes_large_values_and_blocks() {
+    for shape in SHAPES {
+        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "4MiB");
+        let node = Node::open(with(bounded, "eviction", "allkeys-lru"));
+        let (mut client, large) = (node.connect(), "v".repeat(150_000));
+        fill(&mut client, 80, "thirty-two bytes are this value.");
+        assert_eq!(client.call(&["SET", "a", &large]), ok());
+        assert_eq!(client.call(&["APPEND", "a", &large]), Value::Integer(300_000));
+        let replies = client.exec(&[&["SET", "b", &large], &["INCR", "n"], &["SET", "c", &large]]);
+        assert_eq!(replies, Some(vec![ok(), Value::Integer(1), ok()]));
+        let count = client.ask("DBSIZE");
+        assert!(client.ask_error("SETRANGE d 5000000 v").starts_with("OOM "));
+        assert_eq!(client.ask("DBSIZE"), count);
+        node.stop();
+    }
+}
+
+#[test]
+fn idle_node_gives_flushed_memory_back() {
+    let program = Program::start(&["--storage", "memory"]);
+    let mut client = program.connect();
+    fill(&mut client, 150, &"v".repeat(1_000));
+    let full = program.resident_bytes();
+    assert_eq!(client.ask("FLUSHALL"), ok());
+    until("the memory is given back", || program.resident_bytes() + (100 << 20) < full);
+}
+
+#[test]
+fn cache_still_evicts_after_a_reload() {
+    let mut program = Program::start(&["--storage", "cache", "--max-memory", "1MiB"]);
+    program.signal(rustix::process::Signal::HUP);
+    program.wait_for_line("the configuration was read again");
+    fill(&mut program.connect(), 3, &"v".repeat(1_000));
+}

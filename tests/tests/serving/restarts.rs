@@ -1,0 +1,44 @@
+//! Planned restarts of the program while clients write.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use gridkv_tests::client::bulk;
+use gridkv_tests::program::Program;
+use gridkv_tests::until;
+
+/// Counts up until the connection ends.
+fn increment(stream: &TcpStream, answered: &AtomicU64) {
+    let (mut requests, mut replies) = (stream, BufReader::new(stream).lines());
+    while requests.write_all(b"INCR n\r\n").is_ok()
+        && let Some(Ok(reply)) = replies.next()
+    {
+        assert!(reply.starts_with(':'), "{reply}");
+        answered.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// An increment that was executed and not answered would count twice with a client that repeats it.
+#[test]
+fn planned_restart_loses_no_reply() {
+    let data = tempfile::tempdir().unwrap();
+    let start = || Program::start(&["--storage", "file", "--data", data.path().to_str().unwrap()]);
+    let (mut program, answered) = (start(), &AtomicU64::new(0));
+    for _ in 0..5 {
+        let enough = answered.load(Ordering::Relaxed) + 500;
+        std::thread::scope(|scope| {
+            for _ in 0..16 {
+                let stream = TcpStream::connect(program.address).unwrap();
+                scope.spawn(move || increment(&stream, answered));
+            }
+            until("clients count", || answered.load(Ordering::Relaxed) >= enough);
+            assert!(program.terminate().success());
+        });
+        program = start();
+        assert_eq!(
+            program.connect().ask("GET n"),
+            bulk(answered.load(Ordering::Relaxed).to_string())
+        );
+    }
+}
