@@ -45,9 +45,9 @@ pub enum Error {
     /// The key belongs to another shard than the one that was used. Not applied.
     #[error("the key belongs to another shard")]
     WrongShard,
-    /// The value must be read from disk first, or the store's log has no room at the moment. Only a
-    /// [`Shard`](crate::Shard) returns this, to a closure that writes or is part of a transaction, which
-    /// then runs again; all other calls wait. Not applied: try again.
+    /// The value must be read from disk first, or the store is still making room: in its log, or by eviction. Only a
+    /// [`Shard`](crate::Shard) returns this. A transaction then runs again, a closure of
+    /// [`Handle::run_on`](crate::Handle::run_on) does not; all other calls wait. Not applied: try again.
     #[error("the store has no room for the write at the moment: try again")]
     Busy,
     /// The value could not be read from disk. Other values may be readable. Not applied.

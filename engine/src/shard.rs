@@ -330,7 +330,7 @@ impl Shard {
     /// # Errors
     ///
     /// [`Error::WrongShard`], [`Error::OutOfMemory`], [`Error::KeyTooLarge`],
-    /// [`Error::ValueTooLarge`]; with a store on disk also [`Error::Busy`], [`Error::Read`],
+    /// [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also [`Error::Read`],
     /// [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
     #[inline]
     pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {

@@ -24,7 +24,7 @@ use crate::lfu::Sketch;
 use crate::table::item::Item;
 use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
 
-/// Most keys evicted in one call, besides one for each mutation.
+/// Most keys evicted in one call, unless it has more mutations.
 const EVICTIONS_PER_CALL: usize = 1_024;
 /// Number of keys from which a victim is chosen.
 const SAMPLE_LEN: usize = 8;
@@ -81,12 +81,11 @@ pub(super) struct Waiters {
     ticket_count: u64,
 }
 
-#[derive(Clone, Copy)]
 struct Waiter {
     ticket: Ticket,
     needed_bytes: u64,
-    /// The key that is written, if there is only one.
-    kept: Option<Token>,
+    /// The tokens of the keys that are written, in order.
+    kept: Vec<Token>,
     asked_at: WallTime,
 }
 
@@ -103,26 +102,23 @@ impl MemoryStorage {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        mut place: Option<Place>,
+        place: Option<Place>,
         now: WallTime,
     ) -> Result<Option<Place>, Error> {
         if self.memory_bytes_max.is_none() {
             return Ok(place);
         }
-        let mut budget = EVICTIONS_PER_CALL;
-        let limit = self.limit();
-        while self.free(
-            (self.needed_bytes(token, mutation, place), limit),
-            Some(token),
-            &mut budget,
-            now,
-        )? {
-            place = place.and_then(|_| self.table.find(token, mutation.key));
-        }
-        Ok(place)
+        let needed_bytes = self.needed_bytes(token, mutation, place);
+        let has_evicted = self.free(needed_bytes, self.limit(), &[token], now)?;
+        Ok(if has_evicted {
+            place.and_then(|_| self.table.find(token, mutation.key))
+        } else {
+            place
+        })
     }
 
-    /// As [`Self::make_room`], for several mutations at once.
+    /// As [`Self::make_room`], for several mutations at once. None of their keys is evicted, and their deletions make
+    /// room, too.
     pub(super) fn make_room_for_all(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
@@ -131,17 +127,23 @@ impl MemoryStorage {
         if self.memory_bytes_max.is_none() {
             return Ok(());
         }
-        let needed_bytes = |store: &Self| {
-            let written = mutations.iter().filter(|(_, mutation)| mutation.value.is_some());
-            let needed = written.map(|(token, mutation)| {
-                store.needed_bytes(*token, mutation, store.table.find(*token, mutation.key))
-            });
-            needed.sum()
-        };
-        let (limit, mut budget) = (self.limit(), EVICTIONS_PER_CALL + mutations.len());
-        // A mutation needs more when the record that it replaces was evicted.
-        while self.free((needed_bytes(self), limit), None, &mut budget, now)? {}
-        Ok(())
+        let (mut added, mut freed) = (0_u64, 0);
+        for (token, mutation) in mutations {
+            match self.table.find(*token, mutation.key) {
+                place if mutation.value.is_some() => {
+                    added += self.needed_bytes(*token, mutation, place);
+                }
+                // A tombstone may stay.
+                Some(place) => {
+                    freed += self.table.bytes_at(place).saturating_sub(Table::item_bytes(mutation));
+                }
+                None => {}
+            }
+        }
+        let mut kept: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
+        kept.sort_unstable();
+        let made = self.free(added.saturating_sub(freed), self.limit(), &kept, now);
+        made.map(drop).map_err(|refusal| self.wait_for_room(refusal, &kept, now))
     }
 
     /// The memory that a write may fill. It leaves the room that was made for waiting writes.
@@ -150,12 +152,12 @@ impl MemoryStorage {
         if self.waiters.queue.is_empty() { max_bytes } else { max_bytes.min(self.memory_bytes()) }
     }
 
-    /// Evicts until `needed_bytes` fit below `limit`, within the budget. Returns true when it has evicted a record.
+    /// Evicts until `needed_bytes` fit below `limit`, as far as one call may. Returns true when it has evicted a record.
     fn free(
         &mut self,
-        (needed_bytes, limit): (u64, u64),
-        kept: Option<Token>,
-        budget: &mut usize,
+        needed_bytes: u64,
+        limit: u64,
+        kept: &[Token],
         now: WallTime,
     ) -> Result<bool, Error> {
         let fits =
@@ -163,64 +165,66 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
-        let before = *budget;
+        let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(kept.len()));
         // The memory of cleared tables comes first: it costs no record.
         if self.demolitions.is_empty() && self.can_free(needed_bytes, kept) {
-            while *budget > 0 && !fits(self, limit) && self.evict(kept, now) {
-                *budget -= 1;
+            while count < count_max && !fits(self, limit) && self.evict(kept, now) {
+                count += 1;
             }
         }
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         if fits(self, max_bytes) {
-            return Ok(*budget < before);
+            return Ok(count > 0);
         }
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
     }
 
     /// True while there is something to free, and `needed_bytes` would fit without any record but `kept`.
-    fn can_free(&self, needed_bytes: u64, kept: Option<Token>) -> bool {
-        let kept = kept.and_then(|token| self.table.find_token(token));
+    fn can_free(&self, needed_bytes: u64, kept: &[Token]) -> bool {
+        let (mut kept_bytes, mut spared_count) = (0, 0);
+        for place in kept.iter().filter_map(|token| self.table.find_token(*token)) {
+            kept_bytes += self.table.bytes_at(place);
+            spared_count += u64::from(self.is_candidate(self.table.item(place)));
+        }
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
-        let least =
-            needed_bytes + sketch_bytes + kept.map_or(0, |place| self.table.bytes_at(place));
+        let least = needed_bytes + sketch_bytes + kept_bytes;
         let totals = self.table.totals();
         let count =
             if is_volatile(self.eviction) { totals.expiring_key_count } else { totals.key_count };
-        let spared = kept.is_some_and(|place| self.is_candidate(self.table.item(place)));
         self.eviction != Eviction::Refuse
             && self.memory_bytes_max.is_none_or(|max_bytes| least < max_bytes)
-            && (count > u64::from(spared) || !self.demolitions.is_empty())
+            && (count > spared_count || !self.demolitions.is_empty())
     }
 
     /// Turns the refusal of a write into a ticket, if later turns can make room for it.
     #[cold]
-    pub(super) fn wait_for_room(
-        &mut self,
-        refusal: Error,
-        kept: Option<Token>,
-        now: WallTime,
-    ) -> Error {
+    pub(super) fn wait_for_room(&mut self, refusal: Error, kept: &[Token], now: WallTime) -> Error {
         let Error::OutOfMemory { needed_bytes, .. } = refusal else { return refusal };
         if !self.can_free(needed_bytes, kept) {
             return refusal;
         }
         self.waiters.ticket_count += 1;
         let ticket = Ticket(self.waiters.ticket_count);
-        self.waiters.queue.push_back(Waiter { ticket, needed_bytes, kept, asked_at: now });
+        self.waiters.queue.push_back(Waiter {
+            ticket,
+            needed_bytes,
+            kept: kept.to_vec(),
+            asked_at: now,
+        });
         Error::Busy(ticket)
     }
 
     /// Evicts some records for the write that has waited longest.
     pub(super) fn evict_for_waiter(&mut self) {
-        let Some(&Waiter { ticket, needed_bytes, kept, asked_at }) = self.waiters.queue.front()
-        else {
-            return;
-        };
-        let (limit, mut budget) = (self.memory_bytes_max.unwrap_or(u64::MAX), EVICTIONS_PER_CALL);
-        let has_room = self.free((needed_bytes, limit), kept, &mut budget, asked_at).is_ok();
-        if has_room || !self.can_free(needed_bytes, kept) {
-            self.waiters.queue.pop_front();
+        let Some(waiter) = self.waiters.queue.pop_front() else { return };
+        let Waiter { ticket, needed_bytes, ref kept, asked_at } = waiter;
+        let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
+        if self.free(needed_bytes, limit, kept, asked_at).is_ok()
+            || !self.can_free(needed_bytes, kept)
+        {
             self.waiters.ready.push_back(ticket);
+        } else {
+            self.waiters.queue.push_front(waiter);
         }
     }
 
@@ -233,8 +237,8 @@ impl MemoryStorage {
         }
     }
 
-    /// Evicts one record, but not that of the token `kept`. Returns false when it finds none.
-    pub(super) fn evict(&mut self, kept: Option<Token>, now: WallTime) -> bool {
+    /// Evicts one record, but none of the sorted tokens `kept`. Returns false when it finds none.
+    pub(super) fn evict(&mut self, kept: &[Token], now: WallTime) -> bool {
         let Some(place) = self.sample_victim(kept, now) else { return false };
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.set_key_count(self.table.totals().key_count);
@@ -271,14 +275,16 @@ impl MemoryStorage {
     }
 
     /// The least valuable of a few random records, or one that has expired.
-    fn sample_victim(&mut self, kept: Option<Token>, now: WallTime) -> Option<Place> {
+    fn sample_victim(&mut self, kept: &[Token], now: WallTime) -> Option<Place> {
         let mut least: Option<((u64, u64), Place)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
             for place in self.table.draw_neighbours(&mut self.rng) {
                 let item = self.table.item(place);
                 let token = self.is_candidate(item).then(|| self.table.token_of(item));
-                let Some(token) = token.filter(|token| Some(*token) != kept) else { continue };
+                let Some(token) = token.filter(|token| kept.binary_search(token).is_err()) else {
+                    continue;
+                };
                 if is_expired(item, now) {
                     return Some(place);
                 }
@@ -296,7 +302,7 @@ impl MemoryStorage {
         least.map(|(_, place)| place).or_else(|| {
             let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
             self.table.first_place(segment, bucket, SEARCH_SLOTS, |item| {
-                self.is_candidate(item) && Some(self.table.token_of(item)) != kept
+                self.is_candidate(item) && kept.binary_search(&self.table.token_of(item)).is_err()
             })
         })
     }

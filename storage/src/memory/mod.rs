@@ -283,7 +283,7 @@ impl MemoryStorage {
             return true;
         }
         for _ in 0..TRIMMED_PER_CALL {
-            if self.memory_bytes() <= bytes || !self.evict(None, now) {
+            if self.memory_bytes() <= bytes || !self.evict(&[], now) {
                 return false;
             }
         }
@@ -367,7 +367,7 @@ impl Records for MemoryStorage {
                 lfu.sketch.record(token);
             }
             self.apply_value(token, mutation, place, now)
-                .map_err(|refusal| self.wait_for_room(refusal, Some(token), now))?;
+                .map_err(|refusal| self.wait_for_room(refusal, &[token], now))?;
         }
         Ok(Applied::Won { replaced })
     }
@@ -377,7 +377,6 @@ impl Records for MemoryStorage {
             check_size(mutation)?;
         }
         self.make_room_for_all(mutations, now)
-            .map_err(|refusal| self.wait_for_room(refusal, None, now))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {

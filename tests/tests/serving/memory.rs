@@ -49,3 +49,17 @@ fn cache_still_evicts_after_a_reload() {
     program.wait_for_line("the configuration was read again");
     fill(&mut program.connect(), 3, &"v".repeat(1_000));
 }
+
+/// The value takes more than half of the store.
+#[test]
+fn block_evicts_none_of_its_keys() {
+    let program = Program::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
+    let mut client = program.connect();
+    fill(&mut client, 14, &"v".repeat(150));
+    assert_eq!(client.ask("SETRANGE a 1149999 v"), Value::Integer(1_150_000));
+    assert_eq!(client.ask("RENAME a b"), ok());
+    let count = client.ask("DBSIZE");
+    let refused = client.try_exec(&[&["SETRANGE", "b", "2200000", "v"]]);
+    assert!(matches!(refused, Value::Error(_)), "{refused:?}");
+    assert_eq!((client.ask("STRLEN b"), client.ask("DBSIZE")), (Value::Integer(1_150_000), count));
+}
