@@ -110,6 +110,11 @@ def is_back(difference):
     return any(is_absent(at, key) and is_absent(end, key) for at, key in watches)
 
 
+def is_exotic(difference):
+    """True when Valkey's sum is beyond a double, or an `x` may have got into the value."""
+    return math.isinf(float(difference.theirs)) or any("x" in words for words in difference.before)
+
+
 def repeats_option(words):
     return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
 
@@ -129,6 +134,12 @@ KNOWN = {
         lambda it: it.words[0] == "INCRBYFLOAT"
         and type(it.ours) is type(it.theirs) is bytes
         and math.isclose(float(it.ours), float(it.theirs), rel_tol=1e-15, abs_tol=1e-15)
+    ),
+    "INCRBYFLOAT takes no value above 1e308 here, and none in hexadecimal.": (
+        lambda it: it.ours == "ERR value is not a valid float" and type(it.theirs) is bytes and is_exotic(it)
+    ),
+    "A script's number 2^63 becomes the largest integer here, and the smallest there.": (
+        lambda it: it.words[0] == "EVAL" and type(it.ours) is list and (it.ours[0], it.theirs[0]) == (2**63 - 1, -(2**63))
     ),
     "WATCH within MULTI lets the transaction go on, as in Redis 8.": (
         lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
