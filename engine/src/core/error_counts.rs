@@ -1,7 +1,7 @@
-//! Counts of error replies by their first word, for `INFO errorstats`.
+//! Counts of error replies by their first word, for `INFO errorstats`. Errors within the reply to `EXEC` do not count.
 
 /// The codes of the node. The last one stands for all that scripts make up, so that these take no memory.
-const CODES: [&str; 14] = [
+const CODES: [&str; 15] = [
     "BUSYKEY",
     "DISKFULL",
     "ERR",
@@ -10,6 +10,7 @@ const CODES: [&str; 14] = [
     "MISCONF",
     "NOAUTH",
     "NOPERM",
+    "NOPROTO",
     "NOQUORUM",
     "NOSCRIPT",
     "OOM",

@@ -446,7 +446,9 @@ fn manual_has_each_page_that_it_names() {
 fn errorstats_count_replies_by_code() {
     let program = Program::start(&[]);
     let mut client = program.connect();
-    for request in ["NOSUCH", "INCRBY a x", "INCRBY b x", "SCAN x", "RENAME a b", "EVALSHA 00 0"] {
+    for request in
+        ["NOSUCH", "INCRBY a x", "INCRBY b x", "SCAN x", "RENAME a b", "EVALSHA 00 0", "AUTH x y"]
+    {
         client.ask_error(request);
     }
     client.call(&["EVAL", "return {err='MINE own'}", "0"]);
@@ -454,6 +456,7 @@ fn errorstats_count_replies_by_code() {
         "# Errorstats",
         "errorstat_ERR:count=5",
         "errorstat_NOSCRIPT:count=1",
+        "errorstat_WRONGPASS:count=1",
         "errorstat_OTHER:count=1",
     ];
     assert_eq!(text(&client.ask("INFO errorstats")).lines().collect::<Vec<_>>(), counts);

@@ -181,10 +181,10 @@ impl Session {
         if let Err(failure) = run(call) {
             let out = self.replies.buffer();
             out.truncate(before);
-            world.counters.errors.count(failure.to_string());
             if failure == Failure::WrongPassword {
                 return self.refuse_later(world, &failure);
             }
+            world.counters.errors.count(failure.to_string());
             Reply::new(out, self.client.protocol).error(failure);
         }
         if self.is_mute() {
