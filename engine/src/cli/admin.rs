@@ -1,7 +1,7 @@
 //! Requests to the admin port of a running node.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -89,11 +89,25 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "" };
     let bare = node.trim_start_matches("tls://");
     let (user, place) = bare.split_at(bare.rfind('@').map_or(0, |at| at + 1));
-    // The host stays the one that was named: a loopback address of that machine would be another node here.
-    Ok(match place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) {
-        Some((host, _)) => format!("{scheme}{user}{host}:{}", bound.port()),
-        None => format!("{scheme}{user}{bound}"),
-    })
+    Ok(format!("{scheme}{user}{}", way_to(bound, place)?))
+}
+
+/// The address by which this machine reaches a port that is `bound` on the machine of `place`.
+fn way_to(bound: SocketAddr, place: &str) -> Result<String, String> {
+    let Some((host, _)) = place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) else {
+        return Ok(bound.to_string());
+    };
+    let ips: Vec<IpAddr> =
+        place.to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect();
+    if bound.ip().is_unspecified() || ips.contains(&bound.ip()) {
+        // The name stays, for the certificate.
+        return Ok(format!("{host}:{}", bound.port()));
+    }
+    let is_here = ips.iter().any(|ip| TcpListener::bind((*ip, 0)).is_ok());
+    if bound.ip().is_loopback() && !is_here {
+        return Err(format!("the admin port of {place} is {bound}: run this on that machine"));
+    }
+    Ok(bound.to_string())
 }
 
 /// Sends a GET or a POST to the node's admin port, and returns the answer.
@@ -125,4 +139,22 @@ pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, S
     let reason = if body.is_empty() { head.lines().next().unwrap_or_default() } else { body };
     let refuses = if method == "GET" { "does not tell" } else { "refuses" };
     Err(format!("{address} {refuses}: {}", reason.trim_end()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admin_port_is_that_of_the_named_machine() {
+        for (bound, place, expected) in [
+            ("0.0.0.0:2", "192.0.2.77:1", Some("192.0.2.77:2")),
+            ("198.51.100.1:2", "192.0.2.77:1", Some("198.51.100.1:2")),
+            ("127.0.0.2:2", "127.0.0.1:1", Some("127.0.0.2:2")),
+            ("127.0.0.1:2", "unix:/run/socket", Some("127.0.0.1:2")),
+            ("127.0.0.1:2", "192.0.2.77:1", None),
+        ] {
+            assert_eq!(way_to(bound.parse().unwrap(), place).ok().as_deref(), expected);
+        }
+    }
 }

@@ -52,7 +52,8 @@ pub(super) fn commands() -> [Command; 8] {
             .args(admin_flags()),
         Command::new("leave")
             .about("has a running node hand over what it keeps, and waits until it has ended")
-            .arg(force("also where fewer members are left than there are to be copies of each key"))
+            .arg(force("also where fewer members are left than there are to be copies of each key; with fewer than a write needs, \
+                 writes are refused until `gridkv replicas` lowers the number"))
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("remove")
