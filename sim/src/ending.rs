@@ -96,7 +96,10 @@ impl World {
         let Some((at, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
         let strangers = newest.members.iter().map(|member| member.id());
         let strangers: Vec<_> = strangers.filter(|id| !own.contains(id)).collect();
-        let accepts_loss = !self.options.is_within_promise;
+        // A late request of its earlier process can mark a member as behind that has lost nothing (seed 0x4c12c). The
+        // members cannot know that, and refuse the removal. All acknowledged writes must survive it nevertheless.
+        let is_doubted = |node: &u16| self.atlas.open().all(|(_, lost)| lost.0 != *node);
+        let accepts_loss = !self.options.is_within_promise || newest.behind.iter().any(is_doubted);
         for id in strangers {
             self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);

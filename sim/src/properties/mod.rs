@@ -103,6 +103,8 @@ fn forgotten(world: &World, operations: &[&Operation]) -> Version {
 /// began, that at least one of `needed` replicas still has its record.
 fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
     let token = token_of_key(operation.key);
+    // Two nodes have two copies, even where three are wanted (seed 0x4c906).
+    let needed = needed.min(world.options.node_count);
     // A cluster that was found empty may have admitted others since, so all nodes count that ever
     // stored the key.
     let placements = &world.watch.placements;
