@@ -442,13 +442,13 @@ mod tests {
     }
 
     #[test]
-    fn an_instant_beyond_what_can_be_kept_is_none() {
+    fn instants_saturate_unless_they_overflow() {
         let now = WallTime::from_millis(1_000);
         assert_eq!(Unit::Seconds.instant(2, now), Some(WallTime::from_millis(3_000)));
         assert_eq!(Unit::SecondsAt.instant(2, now), Some(WallTime::from_millis(2_000)));
         assert_eq!(Unit::Seconds.instant(i64::MAX, now), None);
         assert_eq!(Unit::SecondsAt.instant(i64::MAX, now), None);
-        assert_eq!(Unit::Millis.instant(i64::MAX / 2, now), None);
+        assert_eq!(Unit::Millis.instant(i64::MAX / 2, now), Some(WallTime::MAX));
         assert_eq!(Unit::MillisAt.instant(i64::MAX, now), Some(WallTime::MAX));
         assert_eq!(Unit::Millis.instant(-5_000, now), Some(WallTime::EPOCH));
     }
