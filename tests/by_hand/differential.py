@@ -156,6 +156,11 @@ KNOWN = {
     "Valkey's BITFIELD saturates a SET of the smallest integer to the field's largest number.": (
         lambda it: any({"BITFIELD", "SAT", "SET", str(-(2**63))} <= set(words) for words in [*it.before, it.words])
     ),
+    "Valkey's WATCH does not notice a value that a failing step of BITFIELD has made or lengthened.": (
+        lambda it: it.words == ["EXEC"]
+        and it.ours in ("_", "*-1")
+        and any({"BITFIELD", "FAIL"} <= set(words) for words in it.before)
+    ),
     "Valkey's MSETEX stores keys whose time has passed, and DBSIZE counts them for a moment.": (
         lambda it: it.words == ["DBSIZE"]
         and it.ours < it.theirs
