@@ -239,9 +239,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     for what in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"] {
         at_least(what, seed_count / 50);
     }
-    for what in
-        ["quorums", "refused copies", "confirmations after crashes", "votes of members that heal"]
-    {
+    for what in ["quorums", "refused copies", "confirmations", "votes"] {
         at_least(&format!("checked: {what}"), seed_count / 50);
     }
     at_least("moves", seed_count / 2);
