@@ -86,6 +86,7 @@ fn changes_go_on_elsewhere_after_one_that_was_not_answered() {
 fn an_operator_who_takes_two_for_dead_loses_nothing_unless_that_is_accepted() {
     for accepts_loss in [false, true] {
         let mut world = formed(5);
+        world.options.is_within_promise = !accepts_loss;
         world.cut_off([3, 4]);
         let keys: Vec<usize> = (0..100).collect();
         let written = ask(&mut world, 3, Kind::Write, &keys);
