@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn one_selector_allows_a_whole_request() {
+    fn selector_has_to_allow_the_whole_request() {
         let user = user("+get +mget ~a* (+set +mget ~b*)");
         for (request, expected) in [
             ("GET a", true),
