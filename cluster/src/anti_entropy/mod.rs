@@ -414,6 +414,7 @@ impl AntiEntropy {
     ) {
         let (collected, doubted, passed_over) =
             (self.collected(), self.doubted_through(), self.passed_over_through());
+        let needs_old = self.needs_old_records_of(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
         if reply.request != self.request || from != pass.peer {
             return;
@@ -423,8 +424,8 @@ impl AntiEntropy {
         };
         let answer = mutation.map(Answer::decode);
         let Some(Ok(answer)) = answer else { return pass.fail() };
-        // A peer that is not whole may have lost deletions; this node has all live records up to there.
-        let is_known = !is_whole && !versions.are_damaged();
+        // A peer that is not whole may have lost deletions.
+        let is_known = !is_whole && !needs_old;
         let passed_over = if is_whole { Version::ZERO } else { passed_over };
         probe!(matches!(answer, Answer::Parts(_)), "copies that differ in some parts");
         let merging_count = pass.on_answer(now.at, versions, is_whole, &answer);

@@ -7,9 +7,10 @@
 //! - A node that lacks nothing takes no such record from a peer that may lack something.
 //! - A node that does, or fills slots, takes it from peers that lack nothing, as long as there is one: these have each old
 //!   record that was not deleted. It believes them, too, that a record of its own is gone.
+//! - A node whose files are damaged takes it from a peer that may lack something only if it has no better peer.
 
-use super::AntiEntropy;
-use crate::model::Version;
+use super::{AntiEntropy, Versions};
+use crate::model::{NodeId, Version};
 
 impl AntiEntropy {
     /// Version up to which peers are believed about deletions; zero unless the store was replaced, or is being filled
@@ -28,6 +29,14 @@ impl AntiEntropy {
             self.is_lacking && section.is_some_and(|section| section.has_sure_peer(view))
         });
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
+    }
+
+    /// True when damage may have cost this node old records, and `peer` is the best source that is left.
+    pub(super) fn needs_old_records_of(&self, peer: NodeId, versions: &impl Versions) -> bool {
+        let Some((view, (at, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
+            return false;
+        };
+        versions.are_damaged() && self.sections[*at].sure_peers(view).all(|sure| sure == peer)
     }
 
     /// Version up to which dead records can be forgotten; zero while this node lacks records.

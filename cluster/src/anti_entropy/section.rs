@@ -89,7 +89,13 @@ impl Section {
 
     /// True when a peer is left whose store has lost nothing: of old records, it has those that were not deleted.
     pub(super) fn has_sure_peer(&self, view: &View) -> bool {
-        self.peers.iter().any(|peer| !peer.is_gone && !view.is_behind(peer.node))
+        self.sure_peers(view).next().is_some()
+    }
+
+    /// The peers whose stores are not known to have lost data.
+    pub(super) fn sure_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
+        let present = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
+        present.filter(|node| !view.is_behind(*node))
     }
 
     /// Forgets that peers were merged whose old records were passed over, when nobody else has these records any more.

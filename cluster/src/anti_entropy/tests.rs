@@ -37,9 +37,12 @@ impl Versions for Copies {
     }
 
     fn are_damaged(&self) -> bool {
-        false
+        self.0.contains_key(&DAMAGE)
     }
 }
+
+/// Copies with this token report damage in their files.
+const DAMAGE: Token = Token(0xbad);
 
 fn version(at: u64) -> Version {
     Version { timestamp: Timestamp(at << 16), node: NodeId(1) }
@@ -488,4 +491,19 @@ fn records_from_catch_up_do_not_cut_the_missing_ones_into_pieces() {
     let about_newer = first_question(version(5).timestamp);
     assert!(matches!(about_newer, Own::Versions(known) if known.len() == 1_000));
     assert!(matches!(first_question(Timestamp::ZERO), Own::Digest(_)));
+}
+
+/// Seed 0x5385b: long after its damage was repaired, a node took a deleted record from a peer that was set back.
+#[test]
+fn damaged_store_prefers_peers_that_lost_nothing() {
+    for (count, is_taken) in [(3, false), (2, true)] {
+        let mut all = vec![copies(300); usize::from(count)];
+        all[0].0.insert(DAMAGE, version(9));
+        all[1].0.insert(Token(5), version(7));
+        let topology = collected(topology(count.into(), count), version(8));
+        let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
+        cluster.behind = vec![2];
+        cluster.run();
+        assert_eq!(cluster.copies[&1].0.contains_key(&Token(5)), is_taken, "{count} copies");
+    }
 }
