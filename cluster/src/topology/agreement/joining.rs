@@ -157,15 +157,16 @@ impl Agreement {
         self.ask_at = Some(now + ASK);
     }
 
-    /// Asks for a newer topology until it arrives: first the node that has it, then all members in
-    /// turn. That node is reported only once.
+    /// Asks for a newer topology until it arrives: first the node that has it, then all members and all
+    /// other known nodes in turn, which may have joined since. The first node is reported only once.
     pub(super) fn ask_for_newer(&mut self, now: Instant) {
         let Some((from, epoch, _)) = self.heard.take() else { return };
         if epoch.0 < self.kept.slot() {
             return;
         }
         let members = self.kept.current.iter().flat_map(|current| &current.members);
-        let known = members.map(|member| self.address_of(member));
+        let known =
+            members.map(|member| self.address_of(member)).chain(self.moved.values().copied());
         let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
         others.retain(|address| *address != self.own.member.address);
         if let Some(address) = others.get(self.asked_count % others.len().max(1)) {

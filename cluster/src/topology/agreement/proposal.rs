@@ -196,6 +196,11 @@ impl Proposal {
     /// silent voters, those that accepted it are a majority. (If an earlier ballot had been
     /// decided, its voters would have accepted that change, or the same again since.)
     fn may_be_chosen(&self, change: &Change) -> bool {
+        // A lone member is the only proposer, and stores a decision before it tells it. So it need not
+        // wait for the vote of a newcomer that is gone.
+        if self.base.members.len() == 1 {
+            return false;
+        }
         let may_have_accepted = |node: &NodeId| match self.promises.get(node) {
             Some(promise) => promise.accepted.as_ref().is_some_and(|(_, it)| it == change),
             None => true,

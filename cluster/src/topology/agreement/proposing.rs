@@ -227,18 +227,24 @@ impl Agreement {
         let mut addresses = known.clone();
         addresses.extend(value.members.iter().map(|it| self.address_of(it)));
         addresses.remove(&self.own.member.address);
-        for address in addresses {
+        let tell = |address| {
             let news = if known.contains(&address) {
                 News::Changes { base: before, changes: vec![change.clone()], latest }
             } else {
                 News::Whole(Box::new(value.clone()))
             };
-            self.outputs.push_back(Output::Ask(address, Request::Tell(news)));
+            Output::Ask(address, Request::Tell(news))
+        };
+        let mut tells: VecDeque<Output> = addresses.into_iter().map(tell).collect();
+        // A lone member takes a change that it has not stored for undecided, so its news waits for the disk.
+        if base.members.len() > 1 {
+            self.outputs.append(&mut tells);
         }
         let steps = vec![(before, change)];
         if self.learn(now, &value, latest, Some(&steps)) {
             self.history.extend(steps);
         }
+        self.outputs.append(&mut tells);
     }
 
     /// Ends the attempt. The wish is tried again until its time is up.

@@ -189,3 +189,32 @@ fn leaving_voter_stays_until_the_other_knows() {
     net.run(Duration::from_secs(1));
     assert_eq!((member_counts(&net), &net.left[..]), ([1, 1], &[member(2).address][..]));
 }
+
+/// Seed 0x4ffae: the member had accepted the join, and waited for the second vote for ever.
+#[test]
+fn lone_member_outlives_a_newcomer_that_never_votes() {
+    let mut net = Net::of(1);
+    net.start(2);
+    net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Accept { .. })));
+    net.nodes.remove(&member(2).address);
+    net.start(3);
+    net.run(Duration::from_secs(10));
+    let members = net.node(1).current().unwrap().members.iter().map(|it| it.id);
+    assert_eq!(members.collect::<Vec<_>>(), [member(1).id, member(3).id]);
+}
+
+/// Seed 0x54ce2: the only member that the node knew was heard, but could not be asked.
+#[test]
+fn newer_topology_is_fetched_from_an_unknown_member() {
+    let mut net = Net::of(2);
+    net.start(3);
+    net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Tell(_))));
+    net.cut.push(member(2).address);
+    net.run(Duration::from_millis(100));
+    net.cut = vec![member(1).address];
+    let gossip = BTreeMap::from([(member(3).id(), member(3).address)]);
+    net.nodes.get_mut(&member(2).address).unwrap().set_moved(gossip);
+    net.handle(2, Input::Heard(member(1).address, net.node(1).current().unwrap().epoch()));
+    net.run(Duration::from_secs(5));
+    assert_eq!(net.node(2).current(), net.node(1).current());
+}
