@@ -242,6 +242,9 @@ impl World {
             // A version from a clock that was far ahead is refused until the other clocks reach it.
             return self.report.count("operations that fail because of a clock that was far ahead");
         }
+        if self.is_only_copy_damaged() {
+            return self.report.count("operations that fail because the only copy is damaged");
+        }
         let seen: Vec<String> =
             self.running().map(|(node, it)| format!("n{node}: {}", it.seen())).collect();
         panic!(

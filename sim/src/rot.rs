@@ -36,6 +36,11 @@ impl World {
         self.run_for(SCRUB_INTERVAL * 5 / 2);
     }
 
+    /// True when damage has hit records that no other node has: reading them fails for good (seed 0x4db50).
+    pub(super) fn is_only_copy_damaged(&self) -> bool {
+        self.options.replica_count == 1 && self.rotten().is_some()
+    }
+
     fn rotten(&self) -> Option<usize> {
         self.nodes.iter().position(|node| node.is_rotten)
     }

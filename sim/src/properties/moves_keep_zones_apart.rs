@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use gridkv_cluster::NodeId;
 use gridkv_cluster::topology::Topology;
 
-pub(super) fn moves_keep_zones_apart(topology: &Topology) {
+use super::watch::Watch;
+
+pub(super) fn moves_keep_zones_apart(watch: &Watch, topology: &Topology) {
+    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
     let zone_count = |nodes: &[u16]| {
         let members = nodes.iter().filter_map(|node| topology.by_node(NodeId(*node)));
         members.map(|member| &member.zone).collect::<BTreeSet<_>>().len()
@@ -17,7 +20,10 @@ pub(super) fn moves_keep_zones_apart(topology: &Topology) {
         return;
     }
     for run in topology.slots.iter().filter(|run| run.since == topology.epoch) {
-        if run.next.len() == count
+        // A move that began while a zone was missing is completed first (seed 0x52889).
+        let earlier = before.slots.iter().find(|earlier| earlier.last >= run.last);
+        if earlier.is_none_or(|earlier| earlier.next != run.next)
+            && run.next.len() == count
             && run.present.len() == count
             && zone_count(&run.present) == count
         {

@@ -31,8 +31,7 @@ fn compare(world: &mut World, key: usize) -> bool {
     if world.serving(key) < usize::from(world.options.replica_count) {
         return false;
     }
-    // Nothing can repair the only copy (seed 0x4db50).
-    if world.options.replica_count == 1 && world.nodes.iter().any(|node| node.is_rotten) {
+    if world.is_only_copy_damaged() {
         return false;
     }
     let mut copies = copies(world, &placement, key);

@@ -172,7 +172,7 @@ impl World {
             if self.options.is_within_promise {
                 super::no_majority_is_given_up::no_majority_is_given_up(&self.watch, topology);
             }
-            super::moves_keep_zones_apart::moves_keep_zones_apart(topology);
+            super::moves_keep_zones_apart::moves_keep_zones_apart(&self.watch, topology);
             super::new_voters_have_a_say::new_voters_have_a_say(&self.watch, topology);
         }
         super::one_topology_an_epoch::one_topology_an_epoch(&mut self.watch, topology);
