@@ -74,8 +74,8 @@ macro_rules! links {
 [own-parts]: ../../../../../engine/examples/own_parts/src/main.rs
 [map]: ../../../../../README.md#the-map
 [three-commands]: ../../../../../README.md#run-several
-[sim]: ../../../../../sim/src/lib.rs
-[properties]: ../../../../../sim/src/properties/mod.rs
+[sim]: ../../../../../tests/sim/src/lib.rs
+[properties]: ../../../../../tests/sim/src/properties/mod.rs
 [`tests/clients`]: ../../../../../tests/clients
 [commands]: ../../../src/gridkv/cluster/machine/commands.rs.html
 [machine]: ../../../src/gridkv/cluster/machine/mod.rs.html

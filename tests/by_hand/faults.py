@@ -285,7 +285,7 @@ def disk(place, words):
 
 
 def order(place, words):
-    """What clients see of a key has one order, while one node after another is killed. For judge.sh: see sim/src/edn.rs."""
+    """What clients see of a key has one order, while one node after another is killed. For judge.sh: see tests/sim/src/edn.rs."""
     if not words:
         sys.exit(__doc__)
     directory, seconds = pathlib.Path(words[0]), float(words[1]) if len(words) > 1 else 20.0

@@ -4,7 +4,7 @@
 #   tests/by_hand/judge.sh HISTORY.edn ...
 #
 # `sim --seed SEED --histories DIR` writes such files, and `tests/by_hand/faults.py order` for real nodes. What they say
-# stands in sim/src/edn.rs. Each must be linearizable; and so that the judge is judged, too, one read of each is changed
+# stands in tests/sim/src/edn.rs. Each must be linearizable; and so that the judge is judged, too, one read of each is changed
 # afterwards, which must not be.
 set -euo pipefail
 [ $# -gt 0 ] || { sed -n '2,/^set/p' "$0" | sed '$d; s/^# \{0,1\}//'; exit 2; }

@@ -10,7 +10,7 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 7] = ["bench", "cluster", "engine", "net", "sim", "storage", "tests"];
+const PACKAGES: [&str; 7] = ["bench", "cluster", "engine", "net", "storage", "tests", "tests/sim"];
 
 /// Files with more lines than this should be split, or are listed here with the reason why not.
 const FILE_LINES_WARN: usize = 700;
@@ -161,7 +161,9 @@ fn no_file_is_too_long() {
 fn no_function_is_too_long() {
     let mut long = Vec::new();
     for (name, text) in sources() {
-        if name.starts_with("tests/") || name.contains("/tests") {
+        if (name.starts_with("tests/") && !name.starts_with("tests/sim/"))
+            || name.contains("/tests")
+        {
             continue;
         }
         let lines: Vec<&str> = without_tests(&text).lines().collect();
@@ -301,7 +303,7 @@ fn the_top_level_is_what_the_design_says() {
         .collect();
     let mut expected =
         BTreeSet::from(["Cargo.lock", "Cargo.toml", "LICENSE", "README.md", "README.zh.md"]);
-    expected.extend(PACKAGES);
+    expected.extend(PACKAGES.iter().filter(|package| !package.contains('/')));
     assert_eq!(entries, expected);
 }
 

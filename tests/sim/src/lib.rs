@@ -177,8 +177,10 @@ fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Do
 }
 
 fn log_path(seed: u64) -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR")
-        .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(
+        || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../target"),
+        PathBuf::from,
+    );
     target.join("sim").join(format!("{seed:016x}.log"))
 }
 
