@@ -11,7 +11,7 @@ seconds=${1:?"usage: tests/fuzz.sh SECONDS [NAME]"}
 name=${2:-}
 command -v cargo-bolero >/dev/null || cargo install cargo-bolero --locked
 
-for package in gridkv-net gridkv-cluster gridkv; do
+for package in gridkv-core gridkv-cluster gridkv; do
     for test in $(cargo bolero list -p "$package" | sed -n 's/.*"test":"\([^"]*\)".*/\1/p' | grep -F "$name"); do
         echo "== $test"
         # 1500: the longest row that any of them draws from.

@@ -1,4 +1,4 @@
-//! RESP at both ends, [`gridkv_net::resp`]: requests found by a server, replies by a client.
+//! RESP at both ends, [`gridkv_core::resp`]: requests found by a server, replies by a client.
 //!
 //! ```text
 //! cargo bench -p gridkv-bench --bench parser -- requests/set
@@ -18,7 +18,7 @@ mod common;
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use gridkv_net::resp::{Arguments, Limits, Parser, ReplyScanner, Step, encode_command};
+use gridkv_core::resp::{Arguments, Limits, Parser, ReplyScanner, Step, encode_command};
 
 const COUNTS: [usize; 2] = [1, 64];
 const VALUE_BYTES: [usize; 2] = [64, 1 << 10];

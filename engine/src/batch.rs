@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_lite::future::block_on;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 
 use crate::cluster::machine::Incoming;
 use crate::core::equivalent::{self, Words};

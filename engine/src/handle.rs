@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{ShardRange, Token, Version, WallTime};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_storage::{LogStats, Stats};
 
-use crate::Consistency;
 use crate::core::Core;
 use crate::core::claims::Claims;
 use crate::core::equivalent::{self, Equivalent, Words};
@@ -24,9 +23,9 @@ use crate::core::mailbox::Message;
 use crate::core::shards::Shards;
 use crate::error::Error;
 use crate::node::Node;
-use crate::patience;
 use crate::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
+use crate::{Consistency, patience};
 
 /// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
 ///

@@ -16,10 +16,10 @@ use gridkv_cluster::topology::agreement::Survey;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};
-use gridkv_cluster::{HybridClock, Instant, NodeId, Now, Timestamp, Token, TokenKey, Version};
-use gridkv_cluster::{ShardRange, WallTime};
-use gridkv_net::resp::Protocol;
-use gridkv_net::resp::Value;
+use gridkv_cluster::{
+    HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+};
+use gridkv_core::resp::{Protocol, Value};
 use gridkv_net::ring::ConnectionId;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;

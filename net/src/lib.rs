@@ -1,7 +1,6 @@
 //! Sockets and protocols: how bytes move.
 //!
 //! - [`ring`]: the *data ring*, one io_uring per core that owns the core's sockets
-//! - [`resp`]: the protocol of Redis clients, as a codec
 //! - [`transport`]: streams and datagrams between nodes, by TCP or otherwise
 //! - [`free_address`]: for programs that must know their port before they start
 //! - `tls`: the layer between a socket and its user that encrypts
@@ -12,7 +11,6 @@
 #![deny(unsafe_code)]
 
 mod free_address;
-pub mod resp;
 pub mod ring;
 #[cfg(feature = "tls")]
 pub mod tls;

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use gridkv_net::resp::{Value, encode_command, parse_reply, scan_reply};
+use gridkv_core::resp::{Value, encode_command, parse_reply, scan_reply};
 
 use crate::DEADLINE;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 
 use crate::client::{bulk, ok};
 

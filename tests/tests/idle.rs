@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::ok;
 use gridkv_tests::process::{cpu_ticks, say};
 use gridkv_tests::program::Program;

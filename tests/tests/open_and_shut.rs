@@ -1,7 +1,7 @@
 //! Opening and shutting down leaves nothing behind. This test is alone in its process, whose
 //! descriptors, threads and memory it counts.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::process::{descriptor_count, resident_bytes, thread_count};
 use gridkv_tests::until;

@@ -10,7 +10,8 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 7] = ["bench", "cluster", "engine", "net", "storage", "tests", "tests/sim"];
+const PACKAGES: [&str; 8] =
+    ["bench", "cluster", "engine", "engine/core", "net", "storage", "tests", "tests/sim"];
 
 /// Files with more lines than this should be split, or are listed here with the reason why not.
 const FILE_LINES_WARN: usize = 700;
@@ -110,10 +111,14 @@ fn packages_depend_only_downwards() {
         ("gridkv-cluster", vec![]),
         ("gridkv-net", vec!["gridkv-cluster"]),
         ("gridkv-storage", vec!["gridkv-cluster"]),
-        ("gridkv", vec!["gridkv-cluster", "gridkv-net", "gridkv-storage"]),
-        ("gridkv-bench", vec!["gridkv", "gridkv-cluster", "gridkv-net", "gridkv-storage"]),
+        ("gridkv-core", vec!["gridkv-cluster", "gridkv-storage"]),
+        ("gridkv", vec!["gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"]),
+        (
+            "gridkv-bench",
+            vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
+        ),
         ("gridkv-sim", vec!["gridkv", "gridkv-cluster", "gridkv-storage"]),
-        ("gridkv-tests", vec!["gridkv", "gridkv-cluster", "gridkv-net"]),
+        ("gridkv-tests", vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net"]),
     ]);
     let mut seen = BTreeSet::new();
     for package in PACKAGES {
@@ -233,6 +238,7 @@ fn unsafe_code_is_allowed_room_by_room_and_for_a_reason() {
         ("bench", "forbid"),
         ("cluster", "forbid"),
         ("engine", "deny"),
+        ("engine/core", "forbid"),
         ("net", "deny"),
         ("storage", "deny"),
         ("tests", "forbid"),

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv_net::resp::{
+use gridkv_core::resp::{
     Arguments, Limits, Parser, ProtocolError, Step, Value, encode_command, parse_reply,
 };
 use rustyline::completion::Completer;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use gridkv_net::resp::{Value, encode_command, parse_reply};
+use gridkv_core::resp::{Value, encode_command, parse_reply};
 
 use super::admin::{self, Wire, admin_address, admin_flags, connect};
 use super::{flag, required, say};

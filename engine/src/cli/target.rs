@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use gridkv_net::resp::{ReplyScanner, Value, encode_command, parse_reply};
+use gridkv_core::resp::{ReplyScanner, Value, encode_command, parse_reply};
 
 use super::admin::{Wire, connect};
 

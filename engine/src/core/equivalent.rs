@@ -7,7 +7,7 @@
 //! Calls without such a command stay here: a closure cannot be sent, and no command returns a
 //! version.
 
-use gridkv_net::resp::{Protocol, Value, parse_reply};
+use gridkv_core::resp::{Protocol, Value, parse_reply};
 
 use crate::server::commands::Part;
 use crate::shard::{Condition, Expiry, SetOptions, SetOutcome};

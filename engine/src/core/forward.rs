@@ -15,7 +15,7 @@ use std::time::Instant;
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 

@@ -6,7 +6,7 @@
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use smallvec::SmallVec;
 
 use super::equivalent::{Equivalent, Words};

@@ -1,7 +1,7 @@
 //! One part of a request, copied out of the input buffer because it has to wait.
 
 use gridkv_cluster::{Token, WallTime};
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 use smallvec::SmallVec;
 
 use super::account::{Account, Weight};

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
 use gridkv_cluster::replication::Level;
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 
 use super::Server;
 use super::commands::scope::{Presence, ScopeCell};

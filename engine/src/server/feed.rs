@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use gridkv_net::resp::{Protocol, Reply};
+use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
 use super::commands::Failure;

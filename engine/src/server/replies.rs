@@ -24,7 +24,7 @@ mod marks;
 
 use std::collections::VecDeque;
 
-use gridkv_net::resp::{Protocol, Reply};
+use gridkv_core::resp::{Protocol, Reply};
 
 use self::marks::Marks;
 use super::commands::{Failure, Part};

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 
 use super::book::{Book, Fate};
 use super::member::Endpoint;

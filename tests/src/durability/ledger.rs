@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 
 use super::deed::{Deed, Keys, key_name};
 use super::mark::Mark;

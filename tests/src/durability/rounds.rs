@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use rustix::process::Signal;
 
 use super::deed::{Keys, key_name};
 use super::ledger::{Ledger, Span, Verified};
 use super::writer::{Load, Written, write_until_cut};
-use crate::client::{Client, encode};
+use crate::DEADLINE;
+use crate::client::{self, Client, encode};
 use crate::program::{Program, command};
-use crate::{DEADLINE, client};
 
 /// The keys of each client.
 const KEYS: Keys = Keys { text_count: 400, number_count: 40 };

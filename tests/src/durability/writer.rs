@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 
 use super::deed::{draw, key_name};
 use super::ledger::Ledger;

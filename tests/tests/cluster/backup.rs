@@ -1,6 +1,6 @@
 //! Snapshots of whole clusters, and data directories that are made from them.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};

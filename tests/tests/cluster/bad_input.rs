@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use gridkv_cluster::WallTime;
 use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::ok;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::{DEADLINE, until};

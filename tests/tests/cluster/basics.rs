@@ -1,6 +1,6 @@
 //! Three nodes as processes: they find each other in any order, and each serves the writes of all.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::process::say;

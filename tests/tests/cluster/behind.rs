@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::log_files;

@@ -1,7 +1,7 @@
 //! Blocks and scripts with keys that have copies on several nodes. A block changes a single key in one step, and
 //! several keys in several steps; the replies never claim otherwise.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 

@@ -1,6 +1,6 @@
 //! Clusters that grow, shrink and replace members while they hold data and clients write.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{Account, Load, Options};
 use gridkv_tests::cluster::{Cluster, Spec, alive_count};

@@ -7,7 +7,7 @@ use std::time::Instant;
 use gridkv_cluster::identity::{Handshake, Hello, Identity, Local, Security};
 use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::Preamble;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::process::say;

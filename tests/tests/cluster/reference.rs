@@ -8,7 +8,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use gridkv::OPTIONS;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::cluster::{Cluster, Spec};
 
 /// A row of a table; a bar within a cell does not end it.

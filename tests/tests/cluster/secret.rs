@@ -33,7 +33,7 @@ fn cluster_secret_is_all_that_nodes_need() {
     assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
     assert_eq!(cluster.members[1].connect().ask("CONFIG GET cluster-secret"), {
-        gridkv_net::resp::Value::Array(vec![bulk("cluster-secret"), bulk("***")])
+        gridkv_core::resp::Value::Array(vec![bulk("cluster-secret"), bulk("***")])
     });
     let process = cluster.members[0].program().id();
     let line = std::fs::read(format!("/proc/{process}/cmdline")).unwrap();

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::member::Endpoint;
 use gridkv_tests::cluster::{Cluster, Spec};

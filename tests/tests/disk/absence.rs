@@ -1,7 +1,7 @@
 //! No client is told that a key does not exist while a crash could bring it back: on the backend of
 //! real nodes, over a slow disk.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};

@@ -1,6 +1,6 @@
 //! Requests for many records that are on disk: all are read at the same time, and none is read again and again.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use gridkv::{Engine, OpenError};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, Shape};

@@ -9,7 +9,7 @@ use gridkv::storage::backend::parts::*;
 use gridkv::storage::disk::{DirectDisk, Disk, FileId, Op, zeroed};
 use gridkv::storage::{Backend, MemoryStorage, Options, Retention};
 use gridkv::{Builder, OpenError};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 

@@ -2,7 +2,7 @@
 
 use futures_lite::future::block_on;
 use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder};
 use gridkv_tests::slow::Control;

@@ -4,7 +4,7 @@ use futures_lite::future::block_on;
 use gridkv::{
     Builder, Durability, Error, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version,
 };
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::slow::Control;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use gridkv::{Blocking, Error, SnapshotError};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::data::{on_disk, reopened, restore};
 use gridkv_tests::node::{Node, SHAPES, with};

@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 
 use gridkv::{Error, ShutdownError};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::page;

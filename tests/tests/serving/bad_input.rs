@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Ended, command, run};

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;

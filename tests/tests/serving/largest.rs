@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 

@@ -1,6 +1,6 @@
 //! A node at its memory limit, and one that was emptied.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;

@@ -2,7 +2,7 @@
 //! store.
 
 use fastrand::Rng;
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, encode, ok, value};
 use gridkv_tests::model::{Model, any_value, request};
 use gridkv_tests::node::{Node, SHAPES, builder, with};

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
 
+use gridkv_core::resp::Value;
 use gridkv_net::free_address;
-use gridkv_net::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
 use gridkv_tests::program::{Ended, Program, command, page, path, run};
 use gridkv_tests::until;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::redis::Redis;

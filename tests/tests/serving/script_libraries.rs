@@ -1,6 +1,6 @@
 //! The libraries of scripts do what those of Redis do.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::Client;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::redis::Redis;

@@ -1,6 +1,6 @@
 //! Passwords and values are shown nowhere.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::program::Program;
 use gridkv_tests::until;

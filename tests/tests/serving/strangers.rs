@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};

@@ -1,6 +1,6 @@
 //! Clients that subscribe to changes of keys.
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, ok, text};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::until;

@@ -1,7 +1,7 @@
 //! Users: which clients can log in, and their rights.
 
 use gridkv::{Config, Engine};
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{End, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};

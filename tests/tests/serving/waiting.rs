@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gridkv_net::resp::Value;
+use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
@@ -149,7 +149,7 @@ fn a_scan_that_asks_for_everything_gets_it_in_replies_of_bounded_size() {
         let reply = client.reply_bytes();
         // A bound, and the keys that one step of the walk finds.
         assert!(reply.len() < 4 << 20, "{} bytes", reply.len());
-        let (Value::Array(parts), _) = gridkv_net::resp::parse_reply(&reply).unwrap().unwrap()
+        let (Value::Array(parts), _) = gridkv_core::resp::parse_reply(&reply).unwrap().unwrap()
         else {
             panic!("an array")
         };

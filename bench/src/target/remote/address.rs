@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use gridkv_net::resp::encode_command;
+use gridkv_core::resp::encode_command;
 use socket2::{SockAddr, Socket, Type};
 
 use super::tls::{Tls, Trust};

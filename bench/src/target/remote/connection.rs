@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gridkv_net::resp::{ReplyKind, ReplyScanner, ScannedReply};
+use gridkv_core::resp::{ReplyKind, ReplyScanner, ScannedReply};
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use socket2::{Socket, Type};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_net::resp::encode_command;
+use gridkv_core::resp::encode_command;
 
 use crate::workload::{CommandTemplate, Operation, Request};
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use gridkv_net::resp::{ReplyKind, ScannedReply};
+use gridkv_core::resp::{ReplyKind, ScannedReply};
 
 use crate::workload::{Operation, Request};
 

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use gridkv_net::resp::{ReplyKind, ReplyScanner};
+use gridkv_core::resp::{ReplyKind, ReplyScanner};
 
 use super::address::{Address, Protocol};
 use super::memcached;

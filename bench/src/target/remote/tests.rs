@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use gridkv_net::resp::{Arguments, Limits, Parser, Step};
+use gridkv_core::resp::{Arguments, Limits, Parser, Step};
 
 use super::*;
 use crate::options::parse_measure;

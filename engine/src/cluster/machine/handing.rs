@@ -33,7 +33,7 @@ use std::time::Duration;
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::wire::command::{Command, CommandReply, End};
 use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 use smallvec::SmallVec;
 
 use super::commands::Runner;

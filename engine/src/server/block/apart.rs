@@ -15,7 +15,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use gridkv_cluster::{Token, Version};
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 
 use super::steps::{in_steps, run_on_found};
 use super::{Block, Watch};

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Token, Version};
-use gridkv_net::resp::{Protocol, Reply, encode_command};
+use gridkv_core::resp::{Protocol, Reply, encode_command};
 use smallvec::SmallVec;
 
 use super::commands::{Combined, Command, Each, Failure, Flag, Part, Run, text};

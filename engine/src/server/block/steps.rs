@@ -9,7 +9,7 @@
 //! done before it is not done again.
 
 use gridkv_cluster::Token;
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 
 use super::apart::{Keys, Reading};
 use super::{Bench, Block, Progress, Watch, are_as_they_were};

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use gridkv_cluster::Token;
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 
 use super::apart::{self, Keys};
 use super::{Bench, Block, Watch, reply_of};

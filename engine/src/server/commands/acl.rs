@@ -1,6 +1,6 @@
 //! `ACL`: the users of the node.
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::{Failure, Flag, SessionCall, command_of, integer, is_word, text};
 use crate::server::users::{self, DEFAULT, Reason, Selector};

@@ -1,7 +1,7 @@
 //! Commands on the bits of a value: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP, BITFIELD. Bit 0 is the highest of the
 //! first byte.
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::key_use::{InOrder, READS, UPDATES};
 use super::strings::{check_len, len_integer};

@@ -9,7 +9,7 @@
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::node::Task;
 use super::scope::Scope;

@@ -2,7 +2,7 @@
 //! MSETEX.
 
 use gridkv_cluster::WallTime;
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::strings::{Unit, add_floats, parse_float, positive_time};
@@ -195,7 +195,7 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     for text in if is_done { [new, added] } else { [unchanged, "0".to_owned()] } {
         match text.parse::<i64>() {
             Ok(number) if !options.is_float => call.reply.integer(number),
-            _ if call.reply.protocol() == gridkv_net::resp::Protocol::Resp3 => {
+            _ if call.reply.protocol() == gridkv_core::resp::Protocol::Resp3 => {
                 call.reply.double(text.parse().unwrap_or(f64::NAN));
             }
             _ => call.reply.bulk(text.as_bytes()),

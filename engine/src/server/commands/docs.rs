@@ -1,6 +1,6 @@
 //! COMMAND and its subcommands, which describe the commands to clients.
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::key_use::KeySeries;
 use super::table::{ALL, find};

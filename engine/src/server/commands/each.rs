@@ -1,7 +1,7 @@
 //! Commands that do the same with each of their keys: DEL, UNLINK, EXISTS, TOUCH, MGET, MSET.
 
 use gridkv_cluster::Token;
-use gridkv_net::resp::{Protocol, Reply};
+use gridkv_core::resp::{Protocol, Reply};
 
 use super::{Each, Failure, Part};
 use crate::error::Error;

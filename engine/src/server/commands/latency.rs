@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::node::Task;
 use super::strings::len_integer;

@@ -47,13 +47,11 @@ use std::rc::Rc;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Why;
-use gridkv_net::resp::{Protocol, Reply};
+use gridkv_core::resp::{Protocol, Reply};
 use smallvec::SmallVec;
 
-pub(crate) use self::bits::Combined;
 use self::key_use::Uses;
 use self::scope::Asker;
-pub(crate) use self::table::command_of;
 use super::block::Bench;
 use super::session::Client;
 use crate::core::World;
@@ -63,6 +61,9 @@ use crate::core::tasks::{Pieces, Tasks, Urgency};
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::shard::{Key, Shard};
+
+pub(crate) use self::bits::Combined;
+pub(crate) use self::table::command_of;
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use gridkv_cluster::{ShardRange, Slot, Token};
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::scope::{Presence, leaders_of};
 use super::strings::len_integer;

@@ -1,6 +1,6 @@
 //! Commands about the connection itself, and others that the client's own core can answer at once.
 
-use gridkv_net::resp::{Protocol, Reply};
+use gridkv_core::resp::{Protocol, Reply};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::docs::checked_pattern;

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use gridkv_cluster::Version;
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::bits::{Combined, Operation};
 use super::strings::len_integer;

@@ -14,7 +14,7 @@ mod lua;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::block::Bench;
 use super::commands::{Failure, SessionCall, TaskCall, integer};

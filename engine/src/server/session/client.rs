@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_cluster::replication::Level;
-use gridkv_net::resp::Protocol;
+use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
 use crate::core::account::Owner;

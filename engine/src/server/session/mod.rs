@@ -19,11 +19,10 @@ mod transaction;
 use std::time::Instant;
 
 use gridkv_cluster::Token;
-use gridkv_net::resp::{Arguments, Limits, Parser, Reply, Step};
+use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
-pub(crate) use self::client::{Client, ReplyMode};
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::commands::absent::family_of;
@@ -35,6 +34,8 @@ use crate::core::World;
 use crate::core::account::Effort;
 use crate::core::held::Hold;
 use crate::shard::KEY_BYTES_MAX;
+
+pub(crate) use self::client::{Client, ReplyMode};
 
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
 const BATCH_COUNT: usize = 32;

@@ -1,6 +1,6 @@
 //! The subscriptions of a client: see [`feed`](crate::server::feed).
 
-use gridkv_net::resp::Reply;
+use gridkv_core::resp::Reply;
 
 use super::Session;
 use crate::core::World;

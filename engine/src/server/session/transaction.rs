@@ -2,7 +2,7 @@
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
-use gridkv_net::resp::{Reply, encode_command};
+use gridkv_core::resp::{Reply, encode_command};
 use smallvec::SmallVec;
 
 use super::Session;

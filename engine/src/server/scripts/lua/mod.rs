@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gridkv_net::resp::{Protocol, Reply, Value, parse_reply};
+use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Value as Lued, VmState};
 use sha1::{Digest as _, Sha1};

@@ -1,6 +1,6 @@
 //! Converts between replies of commands and values of Lua, as Redis does.
 
-use gridkv_net::resp::{Reply, Value};
+use gridkv_core::resp::{Reply, Value};
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value as Lued};
 
 use super::budget::Budget;

@@ -1,0 +1,5 @@
+//! The decisions of one core about keys, without I/O.
+
+#![forbid(unsafe_code)]
+
+pub mod resp;
