@@ -9,16 +9,16 @@ use gridkv_cluster::{Token, Version};
 use gridkv_core::resp::Value;
 
 use crate::cluster::machine::Incoming;
-use crate::core::equivalent::{self, Words};
-use crate::core::held::Holds;
-use crate::core::job::{Access, Job};
-use crate::core::mailbox::Message;
-use crate::core::parking::Parked;
-use crate::core::shards::Shards;
-use crate::core::{Core, World};
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::patience;
+use crate::runtime::equivalent::{self, Words};
+use crate::runtime::held::Holds;
+use crate::runtime::job::{Access, Job};
+use crate::runtime::mailbox::Message;
+use crate::runtime::parking::Parked;
+use crate::runtime::shards::Shards;
+use crate::runtime::{Core, World};
 use crate::shard::{Key, SetOptions, SetOutcome, Shard};
 
 enum Operation {

@@ -11,12 +11,12 @@ use crate::cluster::control::CONTROL_CORE;
 use crate::cluster::face::Copies;
 use crate::cluster::machine::readiness::Unready;
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
-use crate::core::parking::Stuck;
-use crate::core::tasks::pause;
-use crate::core::{Core, World};
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
+use crate::runtime::parking::Stuck;
+use crate::runtime::tasks::pause;
+use crate::runtime::{Core, World};
 use crate::server::commands::latency::taken;
 use crate::shard::Shard;
 

@@ -58,7 +58,6 @@ mod blocking;
 mod changes;
 mod cluster;
 mod config;
-mod core;
 mod cpus;
 mod data;
 mod error;
@@ -78,6 +77,7 @@ mod patience;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
 pub mod rdb;
+mod runtime;
 mod server;
 mod settings;
 mod shard;
@@ -123,13 +123,13 @@ pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, TlsConfig,
 };
-pub use crate::core::tasks::Stopping;
 pub use crate::error::{Error, OpenError, Outcome, ShutdownError};
 pub use crate::handle::Handle;
 pub use crate::health::{ClusterMember, Health, Verdict};
 pub use crate::local::{Local, Spawned};
 pub use crate::local_core::LocalCore;
 use crate::node::Threads;
+pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
 pub use crate::shard::{
     Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,

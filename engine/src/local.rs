@@ -1,17 +1,17 @@
 //! The service's own tasks on the cores, beside the data. They use the keys of their core without a hop.
 //!
 //! While tasks run, the loop of the core stands still, and lends them its shards: see
-//! [`Tasks`](crate::core::tasks::Tasks). Their writes go to disk in the loop's next turn.
+//! [`Tasks`](crate::runtime::tasks::Tasks). Their writes go to disk in the loop's next turn.
 
 use std::rc::Rc;
 
 use gridkv_cluster::{Token, Version};
 
-use crate::core::held::Hold;
-use crate::core::job::Access;
-use crate::core::tasks::{Stopping, Tenant};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::held::Hold;
+use crate::runtime::job::Access;
+use crate::runtime::tasks::{Stopping, Tenant};
 use crate::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
@@ -136,7 +136,7 @@ impl Local {
     ///
     /// [`Error::NotDurable`] where a log has failed, and as [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut crate::core::shards::Shards| {
+        let hold_all = |shards: &mut crate::runtime::shards::Shards| {
             shards.iter_mut().for_each(Shard::hold_all);
         };
         self.handle.on_shards(self.core(), hold_all).await

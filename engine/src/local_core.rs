@@ -4,10 +4,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use crate::Engine;
-use crate::core::host::Hosted;
 use crate::error::{Error, ShutdownError};
 use crate::handle::Handle;
 use crate::local::Local;
+use crate::runtime::host::Hosted;
 
 /// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). Not `Send`.
 ///

@@ -10,11 +10,11 @@ use std::time::Duration;
 use gridkv_storage::LogStats;
 
 use crate::cluster::status::{PeerStatus, Status};
-use crate::core::latencies::{Sizes, Taken};
-use crate::core::waits::Waits;
-use crate::core::{Core, Snapshot};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::latencies::{Sizes, Taken};
+use crate::runtime::waits::Waits;
+use crate::runtime::{Core, Snapshot};
 use crate::server::users::Reason;
 
 /// The sums over all cores.

@@ -5,9 +5,9 @@ use std::sync::PoisonError;
 use futures_lite::future::block_on;
 
 use crate::config::{Config, OPTIONS};
-use crate::core::Core;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
 use crate::{Durability, Engine, Eviction};
 
 const CHANGEABLE: [&str; 16] = [

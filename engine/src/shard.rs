@@ -34,8 +34,8 @@ use gridkv_storage::{Durability, LogPosition, LogStats, Record, Stats, Storage, 
 
 use self::store::Lacks;
 use crate::cluster::machine::Source;
-use crate::core::account::Effort;
 use crate::error::Error;
+use crate::runtime::account::Effort;
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
@@ -257,7 +257,7 @@ impl Shard {
     /// Reads the wall clock again. A closure that uses a shard for milliseconds calls it, so that
     /// values expire on time.
     pub fn refresh_time(&mut self) {
-        self.now = crate::core::wall_time();
+        self.now = crate::runtime::wall_time();
     }
 
     /// The value of `key`, borrowed from the store.

@@ -25,14 +25,14 @@ use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
 use crate::cluster::machine::{Incoming, LinkId, Machine, Output, Parts, Place};
-use crate::core::account::Account;
-use crate::core::equivalent::{self, Words};
-use crate::core::forward::{About, CoreLinks, Waiter};
-use crate::core::job::{Access, Job};
-use crate::core::mailbox::Message;
-use crate::core::request::{Asker, Request};
-use crate::core::shards::{Layout, Shards};
 use crate::error::Error;
+use crate::runtime::account::Account;
+use crate::runtime::equivalent::{self, Words};
+use crate::runtime::forward::{About, CoreLinks, Waiter};
+use crate::runtime::job::{Access, Job};
+use crate::runtime::mailbox::Message;
+use crate::runtime::request::{Asker, Request};
+use crate::runtime::shards::{Layout, Shards};
 use crate::server::commands::{Part, command_of};
 use crate::shard::{Condition, Expiry, SetOptions, Shard};
 

@@ -25,7 +25,7 @@ const LONG_FUNCTIONS: [&str; 0] = [];
 /// The only parts of the engine that name the executor: the cores' module, its start, the one command that
 /// waits for a time, and the re-export for tasks of the service.
 const EXECUTOR_PLACES: [&str; 4] = [
-    "engine/src/core/",
+    "engine/src/runtime/",
     "engine/src/node.rs",
     "engine/src/server/commands/node.rs",
     "engine/src/lib.rs",
@@ -49,7 +49,7 @@ const FILE_PLACES: [&str; 13] = [
     "engine/src/cluster/shut_out.rs",
     "engine/src/cluster/start.rs",
     "engine/src/config/rewrite.rs",
-    "engine/src/core/pump.rs",
+    "engine/src/runtime/pump.rs",
     "engine/src/cpus.rs",
     "engine/src/listen.rs",
     "engine/src/main.rs",

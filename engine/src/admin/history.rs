@@ -12,11 +12,11 @@ use serde::Serialize;
 
 use super::verdicts::Verdicts;
 use crate::cluster::status::Status;
-use crate::core::latencies::{Taken, Times};
-use crate::core::wall_time;
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::metrics::Totals;
+use crate::runtime::latencies::{Taken, Times};
+use crate::runtime::wall_time;
 use crate::server::commands::latency::taken;
 
 /// Interval between samples.

@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use super::history::{History, Sample};
 use super::overview::Overview;
-use crate::core::Core;
-use crate::core::slowlog::{LogKind, SlowEntry};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
+use crate::runtime::slowlog::{LogKind, SlowEntry};
 use crate::server::commands::key_reports::{big_keys, hot_keys};
 use crate::server::commands::name_and_keys;
 

@@ -4,11 +4,11 @@ use gridkv_cluster::wire::call::Report;
 use serde::Serialize;
 
 use crate::cluster::status::Status;
-use crate::core::Core;
 use crate::error::Error;
 use crate::events::Event;
 use crate::handle::Handle;
 use crate::metrics::Totals;
+use crate::runtime::Core;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Overview {

@@ -24,7 +24,7 @@ use super::control::{Control, Desk, LISTENER, TURN_COUNT_MAX};
 use super::link::{Link, State};
 use super::links::{Links, close, random};
 use super::machine::LinkId;
-use crate::core::mailbox::Message;
+use crate::runtime::mailbox::Message;
 use crate::strangers::{Origin, Rules, Strangers};
 
 /// Most strangers of each step, and most of one address.

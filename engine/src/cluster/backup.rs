@@ -14,8 +14,8 @@ use futures_lite::future::block_on;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 
-use crate::core::wall_time;
 use crate::handle::Handle;
+use crate::runtime::wall_time;
 use crate::snapshot::start;
 
 /// Time within which all members must be asked.

@@ -20,12 +20,12 @@ use super::control::{CONTROL_CORE, Control, Desk};
 use super::link::Target;
 use super::machine::LinkId;
 use super::{Told, backup};
-use crate::core::mailbox::Message;
-use crate::core::tasks::Urgency;
-use crate::core::{Core, World};
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::node::Node;
+use crate::runtime::mailbox::Message;
+use crate::runtime::tasks::Urgency;
+use crate::runtime::{Core, World};
 use crate::walk::{ordered, step_own};
 
 const PATIENCE: Duration = Duration::from_secs(2);

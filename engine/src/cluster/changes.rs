@@ -7,9 +7,9 @@ use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
 
 use super::control::CONTROL_CORE;
-use crate::core::Core;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
 
 /// A change of the cluster that an operator can request from any node; [`Order::Leave`] is about that node
 /// itself.

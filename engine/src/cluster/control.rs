@@ -17,7 +17,6 @@ use std::time::Duration;
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
 use gridkv_cluster::member::{Input, Member, Output, State};
-use gridkv_cluster::swim;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Survey, Tag, Via};
 use gridkv_cluster::topology::collection::Settled;
@@ -25,7 +24,7 @@ use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::topology::{Change, Epoch, Topology};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::Kind;
-use gridkv_cluster::{Instant, Now};
+use gridkv_cluster::{Instant, Now, swim};
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
 
@@ -38,11 +37,11 @@ use super::machine::LinkId;
 use super::seeds::Seeds;
 use super::status::Status;
 use super::story::news;
-use crate::core::Core;
-use crate::core::mailbox::Message;
-use crate::core::tasks::{Tasks, Urgency};
 use crate::handle::Handle;
 use crate::node::Node;
+use crate::runtime::Core;
+use crate::runtime::mailbox::Message;
+use crate::runtime::tasks::{Tasks, Urgency};
 
 /// Tokens of the control core's descriptors in the ring.
 pub(super) const LISTENER: u32 = 1;

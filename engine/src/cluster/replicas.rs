@@ -7,10 +7,10 @@ use gridkv_storage::ReadError;
 
 use super::control;
 use super::machine::{Machine, Output};
-use crate::core::parking::Wait;
-use crate::core::request::Asker;
-use crate::core::shards::Shards;
-use crate::core::{Core, World};
+use crate::runtime::parking::Wait;
+use crate::runtime::request::Asker;
+use crate::runtime::shards::Shards;
+use crate::runtime::{Core, World};
 use crate::server::commands::Part;
 use crate::shard::Shard;
 

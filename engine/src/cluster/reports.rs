@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::wire::VERSION_REPORTS;
 use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
 
-use crate::core::Core;
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::metrics::Totals;
+use crate::runtime::Core;
 use crate::shard::Shard;
 
 /// Time after which a report says nothing any more.

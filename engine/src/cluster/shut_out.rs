@@ -14,9 +14,9 @@ use gridkv_cluster::topology::agreement::Tag;
 
 use super::control::{Control, Desk};
 use super::keeper;
-use crate::core::Core;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
 
 /// The file in the data directory with the keys, one in each line.
 const FILE: &str = "revoked_keys";

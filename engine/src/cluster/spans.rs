@@ -9,7 +9,7 @@
 use gridkv_cluster::NodeId;
 
 use super::machine::traces::{Part, Span};
-use crate::core::Core;
+use crate::runtime::Core;
 
 const TARGET: &str = "gridkv::trace";
 

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::identity::{Hello, Identity, Local};
-use gridkv_cluster::member;
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::agreement::{self, Agreement, Forming, Own};
 use gridkv_cluster::topology::endpoint::Endpoint;
-use gridkv_cluster::{HybridClock, Instant, NodeId, Now, ShardRange, TokenKey, Version, WallTime};
+use gridkv_cluster::{
+    HybridClock, Instant, NodeId, Now, ShardRange, TokenKey, Version, WallTime, member,
+};
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::directory::{Directory, TOPOLOGY};
@@ -22,16 +23,15 @@ use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::control::{CONTROL_CORE, Control, Parts};
-use super::identity_files;
-use super::keeper;
 use super::links::{Links, random};
 use super::machine::{self, Machine};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
-use super::{Cluster, coordinator_config, shut_out, trust};
+use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
 use crate::config::{ClusterConfig, Config};
-use crate::core::account::Account;
 use crate::error::OpenError;
+use crate::runtime::account::Account;
+
 #[cfg(feature = "otlp")]
 use crate::otlp::Collector;
 
@@ -338,7 +338,7 @@ impl ClusterNode {
                     "is damaged, or of another version: restore it, or let the node join anew";
                 wrong("data", &format!("{path} {problem}"))
             })?;
-        let now = Now { at: Instant::ZERO, wall: crate::core::wall_time() };
+        let now = Now { at: Instant::ZERO, wall: crate::runtime::wall_time() };
         let parts = Parts {
             member: member::Member::new(
                 now,

@@ -16,9 +16,9 @@ use super::Told;
 use super::control::CONTROL_CORE;
 use super::face::Leaders;
 use super::peers::{PeerFigures, Traffic};
-use crate::core::{Core, World};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::{Core, World};
 
 /// One member, as this node sees it.
 #[derive(Clone, Debug, Serialize)]

@@ -15,8 +15,8 @@ use super::control::CONTROL_CORE;
 use super::links::{Change, Links};
 use super::machine::LinkId;
 use super::start::ClusterNode;
-use crate::core::Core;
-use crate::core::mailbox::Message;
+use crate::runtime::Core;
+use crate::runtime::mailbox::Message;
 
 /// An event on a peer's connection.
 #[derive(Debug)]

@@ -16,18 +16,17 @@ use std::time::Duration;
 use gridkv_cluster::identity::{
     Certificate, Identity, Local, PublicKey, Security, Trust, cluster_key,
 };
-
 use gridkv_cluster::model::MemberId;
 
 use super::control::{Control, Desk};
 use super::identity_files;
 use super::start::{ClusterNode, wrong};
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
-use crate::core::Core;
-use crate::core::tasks::Urgency;
 use crate::error::OpenError;
 use crate::handle::Handle;
 use crate::node::Node;
+use crate::runtime::Core;
+use crate::runtime::tasks::Urgency;
 
 /// Introduces the path of a file with the secret.
 const FILE_PREFIX: &str = "file:";

@@ -5,12 +5,12 @@ use std::panic::AssertUnwindSafe;
 use futures_lite::FutureExt;
 
 use super::Handle;
-use crate::core::Core;
-use crate::core::job::{About, Access, Copies, Tokens, repeatable_about};
-use crate::core::mailbox::Message;
-use crate::core::shards::Shards;
 use crate::error::Error;
 use crate::local::{Local, Spawned};
+use crate::runtime::Core;
+use crate::runtime::job::{About, Access, Copies, Tokens, repeatable_about};
+use crate::runtime::mailbox::Message;
+use crate::runtime::shards::Shards;
 use crate::shard::Shard;
 
 impl Handle {

@@ -7,8 +7,8 @@ use crossbeam_channel::TrySendError;
 
 use super::{LOOK, Threads};
 use crate::cluster::control;
-use crate::core::Core;
-use crate::core::mailbox::{Message, Port};
+use crate::runtime::Core;
+use crate::runtime::mailbox::{Message, Port};
 
 /// Time that clients have to read their replies when the node stops. A core that cannot be reached
 /// delays the end no longer than this.

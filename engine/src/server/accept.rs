@@ -12,8 +12,8 @@ use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
 use super::users::DEFAULT;
 use crate::config::{ClientAddress, ClientCertificates};
-use crate::core::World;
-use crate::core::mailbox::Message;
+use crate::runtime::World;
+use crate::runtime::mailbox::Message;
 
 /// Sent to clients of other machines if the node has no password.
 const PROTECTED: &[u8] =

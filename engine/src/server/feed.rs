@@ -24,8 +24,8 @@ use super::session::{Phase, Session};
 use super::users::User;
 use super::{Server, glob};
 use crate::changes::{Changes, Found};
-use crate::core::World;
-use crate::core::account::{ENTRY_BYTES, Share};
+use crate::runtime::World;
+use crate::runtime::account::{ENTRY_BYTES, Share};
 
 /// Prefixes of the channels for events of a key, and for keys of an event.
 const KEYSPACE: &[u8] = b"__keyspace@0__:";

@@ -33,11 +33,11 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use self::commands::Part;
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
-use crate::core::World;
-use crate::core::account::Unread;
-use crate::core::forward::Waiter;
-use crate::core::latencies::Held;
-use crate::core::waits::Reason;
+use crate::runtime::World;
+use crate::runtime::account::Unread;
+use crate::runtime::forward::Waiter;
+use crate::runtime::latencies::Held;
+use crate::runtime::waits::Reason;
 use crate::strangers::Strangers;
 
 /// Time for which a closed connection may still send before it is cut off.

@@ -28,9 +28,9 @@ use gridkv_core::resp::{Protocol, Reply};
 
 use self::marks::Marks;
 use super::commands::{Failure, Part};
-use crate::core::held::{Hold, HoldState};
-use crate::core::latencies::{Begun, Held};
 use crate::error::Error;
+use crate::runtime::held::{Hold, HoldState};
+use crate::runtime::latencies::{Begun, Held};
 
 /// How the answers to the parts of a request become its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -417,7 +417,7 @@ mod tests {
     use gridkv_storage::LogPosition;
 
     use super::*;
-    use crate::core::latencies::Latencies;
+    use crate::runtime::latencies::Latencies;
 
     fn wait(replies: &mut Replies, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
         let begun = Latencies::new(Instant::now()).later(&[]);

@@ -13,11 +13,12 @@ use gridkv_net::ring::ConnectionId;
 use super::Server;
 use super::session::{Phase, Session};
 use crate::config::{CertificateUser, TlsConfig};
-use crate::core::World;
 use crate::error::OpenError;
+use crate::runtime::World;
+use crate::tls::{Identity, Secure};
+
 #[cfg(feature = "tls")]
 use crate::tls::{Files, NameKind};
-use crate::tls::{Identity, Secure};
 
 /// Time limit for the handshake.
 pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);

@@ -17,8 +17,8 @@ use super::commands::Failure;
 use super::secure::BEGINNING_MAX;
 use super::session::{Phase, Session};
 use crate::config::ClientAddress;
-use crate::core::World;
-use crate::core::mailbox::Port;
+use crate::runtime::World;
+use crate::runtime::mailbox::Port;
 use crate::strangers::{Origin, Rules, Strangers};
 
 /// Most bytes of unfinished requests of all strangers of a core.

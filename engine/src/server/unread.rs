@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::session::{Phase, Session};
 use super::{Server, secure};
-use crate::core::World;
+use crate::runtime::World;
 
 /// Time after which a client that neither reads nor sends is disconnected, if another one has to wait because of the
 /// unread replies of all.

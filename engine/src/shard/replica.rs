@@ -8,7 +8,7 @@ use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;
 use crate::cluster::machine::Source;
-use crate::core::parking::Wait;
+use crate::runtime::parking::Wait;
 
 impl Shard {
     /// Handles a coordinator's message; [`Shard::poll_answer`] returns the answers that may leave.

@@ -12,10 +12,10 @@ use gridkv_storage::{
 };
 
 use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
-use crate::core::account::Effort;
-use crate::core::held::{Hold, HoldState};
-use crate::core::parking::{Wait, Waits};
 use crate::error::Error;
+use crate::runtime::account::Effort;
+use crate::runtime::held::{Hold, HoldState};
+use crate::runtime::parking::{Wait, Waits};
 
 /// Keys that a call may lack at the same time. It asks for further ones when it is run again.
 const LACKED_COUNT_MAX: usize = 16 << 10;

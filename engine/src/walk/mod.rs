@@ -17,11 +17,11 @@ use futures_lite::future::block_on;
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_storage::KeyRange;
 
-use crate::core::job::{self, Answer};
-use crate::core::mailbox::Message;
-use crate::core::shards::Shards;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::job::{self, Answer};
+use crate::runtime::mailbox::Message;
+use crate::runtime::shards::Shards;
 
 /// Index slots looked at in one step of a walk over all keys: some two thousand keys, of which a step
 /// copies those that match, in about a millisecond.

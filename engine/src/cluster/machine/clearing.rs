@@ -6,9 +6,9 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Now, Version};
 
 use super::Machine;
-use crate::core::parking::Wait;
-use crate::core::shards::Shards;
 use crate::error::Error;
+use crate::runtime::parking::Wait;
+use crate::runtime::shards::Shards;
 
 /// Pause before a store is cleared again whose disk was full.
 const FULL_RETRY: Duration = Duration::from_millis(500);

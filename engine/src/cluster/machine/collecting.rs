@@ -6,7 +6,7 @@ use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
 use super::{Machine, Output};
-use crate::core::shards::Shards;
+use crate::runtime::shards::Shards;
 
 /// Number of entries that a turn looks at.
 const TURN_COUNT: usize = 512;

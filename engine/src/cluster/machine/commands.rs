@@ -23,10 +23,10 @@ use gridkv_cluster::{Now, Token, Version, mutation};
 use super::handing::Way;
 use super::traces::Part as Traced;
 use super::{Machine, Output};
-use crate::core::job::{Access, Job};
-use crate::core::request::{Asker, Request};
-use crate::core::shards::Shards;
 use crate::error::{self, Error};
+use crate::runtime::job::{Access, Job};
+use crate::runtime::request::{Asker, Request};
+use crate::runtime::shards::Shards;
 use crate::server::commands::{Failure, Part};
 use crate::shard::stage::{Stage, Staged};
 

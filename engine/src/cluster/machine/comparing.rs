@@ -8,7 +8,7 @@ use gridkv_cluster::wire::message::{Ask, AskKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
 use super::{Machine, place};
-use crate::core::shards::Shards;
+use crate::runtime::shards::Shards;
 use crate::shard::Shard;
 
 /// The versions that the core's shards have accepted.

@@ -1,7 +1,7 @@
 //! Agreed changes of a key are best proposed by one node: the first replica of the key that answers.
 //! Other nodes hand their commands to it, and get the replies. So changes of one key do not outbid
 //! each other, and those that come together share a round. Calls of the API are sent as [the command
-//! that does the same](crate::core::equivalent).
+//! that does the same](crate::runtime::equivalent).
 //!
 //! The encoding is in [`wire::command`](gridkv_cluster::wire::command). A command is not begun after its deadline,
 //! since its sender has given up by then. A node that stood still finds old commands in its sockets, and refuses them:
@@ -39,10 +39,10 @@ use smallvec::SmallVec;
 use super::commands::Runner;
 use super::traces::Part as Traced;
 use super::{Incoming, LinkId, Machine, Output, Place, place};
-use crate::core::equivalent;
-use crate::core::request::{Asker, Request};
-use crate::core::shards::Shards;
 use crate::error::Error;
+use crate::runtime::equivalent;
+use crate::runtime::request::{Asker, Request};
+use crate::runtime::shards::Shards;
 use crate::server::commands::{Command as Clients, Part, command_of};
 
 const UNKNOWN: &str = "a command is none that is handed over";

@@ -8,7 +8,7 @@ use gridkv_cluster::{Instant, Token, Version};
 use gridkv_storage::LogPosition;
 
 use super::Machine;
-use crate::core::shards::Shards;
+use crate::runtime::shards::Shards;
 
 /// Number of entries that a turn looks at.
 const TURN_COUNT: usize = 512;

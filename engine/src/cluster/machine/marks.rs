@@ -26,7 +26,7 @@ use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutati
 use gridkv_storage::LogPosition;
 
 use super::{LinkId, Machine, Output, place};
-use crate::core::shards::Shards;
+use crate::runtime::shards::Shards;
 use crate::shard::Shard;
 
 /// Delay after a write until the peers get the mark.

@@ -66,20 +66,21 @@ use smallvec::SmallVec;
 
 use self::clearing::Clearing;
 use self::collecting::Collecting;
-pub(crate) use self::commands::Incoming;
-pub(crate) use self::commands::Lookups;
 use self::commands::Pending;
 use self::handing::{Handing, KNOWN_AFTER};
 use self::leaving::Leaving;
 use self::marks::Marks;
 use self::traces::{Part as Traced, Traces};
-use crate::core::account::Account;
-use crate::core::job::Job;
-use crate::core::parking::Wait;
-use crate::core::request::Asker;
-use crate::core::shards::Shards;
 use crate::error::Error;
+use crate::runtime::account::Account;
+use crate::runtime::job::Job;
+use crate::runtime::parking::Wait;
+use crate::runtime::request::Asker;
+use crate::runtime::shards::Shards;
 use crate::server::commands::Part;
+
+pub(crate) use self::commands::Incoming;
+pub(crate) use self::commands::Lookups;
 
 /// A core has a turn at least every tenth of a second. If it had none for this long, its node stood
 /// still, and other nodes may have given it up.

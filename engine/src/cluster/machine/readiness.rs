@@ -6,7 +6,7 @@ use gridkv_cluster::replication::{Standing, Why};
 use gridkv_cluster::{NodeId, Now, Slot};
 
 use super::Machine;
-use crate::core::shards::Shards;
+use crate::runtime::shards::Shards;
 
 /// A reason why a core does not serve all keys at `quorum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,8 +28,8 @@ use smallvec::SmallVec;
 
 use super::commands::{Combined, Command, Each, Failure, Flag, Part, Run, text};
 use super::users::{Denied, User};
-use crate::core::shards::{Shards, for_all};
 use crate::error::Error;
+use crate::runtime::shards::{Shards, for_all};
 use crate::shard::stage::Saved;
 use crate::shard::{Key, Shard};
 

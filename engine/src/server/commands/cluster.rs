@@ -17,11 +17,11 @@ use super::strings::len_integer;
 use super::{Failure, SessionCall, TaskCall, integer, is_word, text};
 use crate::cluster::face::{Face, Node};
 use crate::cluster::status::Status;
-use crate::core::job::Tokens;
-use crate::core::shards::Shards;
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::health::Verdict;
+use crate::runtime::job::Tokens;
+use crate::runtime::shards::Shards;
 
 /// Index places that one step of a walk over a slot's keys looks at: one to two hundred keys. At the end
 /// of a slot, the rest of a step is spent on the keys behind it.

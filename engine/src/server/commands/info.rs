@@ -9,12 +9,12 @@ use super::latency::{taken, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
 use super::session::REDIS_VERSION;
 use super::{TaskCall, text};
-use crate::core::Core;
-use crate::core::latencies::Taken;
-use crate::core::waits::Waits;
 use crate::metrics::{
     Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
 };
+use crate::runtime::Core;
+use crate::runtime::latencies::Taken;
+use crate::runtime::waits::Waits;
 use crate::server::users::Reason;
 
 /// `INFO [section ...]`

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::latency::number;
 use super::node::Task;
 use super::{Failure, TaskCall, integer, is_word};
-use crate::core::Core;
-use crate::core::hot_keys::HotKey;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
+use crate::runtime::hot_keys::HotKey;
 use crate::shard::Key;
 
 /// Default number of keys in a report.

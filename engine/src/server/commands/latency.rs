@@ -7,12 +7,12 @@ use gridkv_core::resp::Reply;
 use super::node::Task;
 use super::strings::len_integer;
 use super::{Failure, TaskCall, integer, text};
-use crate::core::Core;
-use crate::core::latencies::{Taken, Times};
-use crate::core::slowlog::{LogKind, SlowEntry};
-use crate::core::spikes::Spikes;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::Core;
+use crate::runtime::latencies::{Taken, Times};
+use crate::runtime::slowlog::{LogKind, SlowEntry};
+use crate::runtime::spikes::Spikes;
 
 /// The latencies of commands, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {

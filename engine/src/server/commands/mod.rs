@@ -54,12 +54,12 @@ use self::key_use::Uses;
 use self::scope::Asker;
 use super::block::Bench;
 use super::session::Client;
-use crate::core::World;
-use crate::core::forward::Waiter;
-use crate::core::job::Access;
-use crate::core::tasks::{Pieces, Tasks, Urgency};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::World;
+use crate::runtime::forward::Waiter;
+use crate::runtime::job::Access;
+use crate::runtime::tasks::{Pieces, Tasks, Urgency};
 use crate::shard::{Key, Shard};
 
 pub(crate) use self::bits::Combined;

@@ -10,7 +10,7 @@ use gridkv_storage::Durability;
 use super::session::describe;
 use super::{Failure, SessionCall, TaskCall, integer, is_word, text};
 use crate::config::{ClientAddress, Config};
-use crate::core::Core;
+use crate::runtime::Core;
 use crate::settings::{NewValues, Unchanged};
 
 pub(super) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;

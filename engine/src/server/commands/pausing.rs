@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::node::Task;
 use super::{Command, Failure, Flag, Run, TaskCall, integer, is_word};
-use crate::core::{Core, Paused};
+use crate::runtime::{Core, Paused};
 
 impl Paused {
     /// Whether a command waits. Commands about connections never do, so that a client can end the pause.

@@ -16,10 +16,10 @@ use super::scope::{Presence, leaders_of};
 use super::strings::len_integer;
 use super::{Failure, TaskCall, integer, is_word};
 use crate::cluster::face::Leaders;
-use crate::core::job::Tokens;
-use crate::core::shards::Shards;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::job::Tokens;
+use crate::runtime::shards::Shards;
 use crate::server::glob;
 use crate::walk::{Cursor, STEP_SLOTS, replicated, step_own};
 

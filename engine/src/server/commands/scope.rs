@@ -9,8 +9,7 @@
 //!
 //! `GRIDKV SCOPE` overrides this.
 
-use std::cell::Cell;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant};
 use super::transactions::Watches;
 use super::{Failure, TaskCall};
 use crate::cluster::face::Leaders;
-use crate::core::account::Owner;
+use crate::runtime::account::Owner;
 
 /// The keys that such commands use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::docs::checked_pattern;
 use super::{Failure, SessionCall, integer, is_word, text};
 use crate::config::ClientAddress;
-use crate::core::World;
+use crate::runtime::World;
 use crate::server::session::{Client, ReplyMode};
 use crate::server::users::{DEFAULT, Denied};
 

@@ -15,11 +15,11 @@ use std::time::Duration;
 use gridkv_cluster::Token;
 
 use super::{Failure, SessionCall, TaskCall, is_word, text};
-use crate::core::Core;
-use crate::core::tasks::pause;
 use crate::error::Error;
 use crate::handle::Handle;
 use crate::rdb::Writer;
+use crate::runtime::Core;
+use crate::runtime::tasks::pause;
 use crate::server::block::steps::read_some;
 use crate::shard::Versioned;
 use crate::walk::Cursor;

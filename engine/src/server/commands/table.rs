@@ -2,16 +2,16 @@
 
 use std::sync::LazyLock;
 
+use super::key_use::{
+    ADDS, APPENDS, ASKS, ByWords, CHANGES, COMBINES, COPIES, DELETES, InOrder, READS, RENAMES,
+    RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
+};
 use super::{
     Command, Each, Flag, Keys, Run, RunJoint, RunTask, acl, bits, cluster, conditional, docs,
     dumps, each, info, key_reports, keys, latency, node, pausing, persistence, scan, session,
     strings, sync, transactions, two_keys,
 };
-use crate::core::tasks::Urgency;
-use crate::server::commands::key_use::{
-    ADDS, APPENDS, ASKS, ByWords, CHANGES, COMBINES, COPIES, DELETES, InOrder, READS, RENAMES,
-    RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
-};
+use crate::runtime::tasks::Urgency;
 use crate::server::scripts;
 
 type Flags = &'static [Flag];

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::{NodeId, Timestamp, Version};
 
 use super::{Command, Failure, KeyCall, Run, SessionCall, TaskCall, command_of, text};
-use crate::core::account::{ENTRY_BYTES, Owner, Share};
-use crate::core::job::Access;
-use crate::core::shards::{Shards, for_all};
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::account::{ENTRY_BYTES, Owner, Share};
+use crate::runtime::job::Access;
+use crate::runtime::shards::{Shards, for_all};
 use crate::server::block::{Bench, Block, Watch, run_request};
 use crate::server::users::User;
 use crate::shard::Key;

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::core::held::{Hold, HoldState};
-use crate::core::latencies::Held;
+use crate::runtime::held::{Hold, HoldState};
+use crate::runtime::latencies::Held;
 
 /// Consecutive replies that wait for the same hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use gridkv_cluster::replication::Level;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::core::account::Owner;
+use crate::runtime::account::Owner;
 use crate::server::commands::scope::{Asker, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::users::User;

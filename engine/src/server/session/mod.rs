@@ -30,9 +30,9 @@ use super::commands::{Command, Failure, Flag, Part, Run, command_of, text};
 use super::replies::{Complete, Replies};
 use super::secure::Seal;
 use super::users::Denied;
-use crate::core::World;
-use crate::core::account::Effort;
-use crate::core::held::Hold;
+use crate::runtime::World;
+use crate::runtime::account::Effort;
+use crate::runtime::held::Hold;
 use crate::shard::KEY_BYTES_MAX;
 
 pub(crate) use self::client::{Client, ReplyMode};

@@ -9,13 +9,13 @@ use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session};
 use crate::cluster::machine::Incoming;
-use crate::core::World;
-use crate::core::forward::{About, Waiter};
-use crate::core::held::Hold;
-use crate::core::parking::Parked;
-use crate::core::request::{Asker, Request};
-use crate::core::tasks::{Urgency, pause};
 use crate::handle::Handle;
+use crate::runtime::World;
+use crate::runtime::forward::{About, Waiter};
+use crate::runtime::held::Hold;
+use crate::runtime::parking::Parked;
+use crate::runtime::request::{Asker, Request};
+use crate::runtime::tasks::{Urgency, pause};
 use crate::server::block::Block;
 use crate::server::commands::{
     Command, Each, Failure, Flag, Part, Run, RunTask, SessionCall, TaskCall, docs, text,

@@ -3,7 +3,7 @@
 use gridkv_core::resp::Reply;
 
 use super::Session;
-use crate::core::World;
+use crate::runtime::World;
 use crate::server::commands::{Command, Failure, Run, text};
 use crate::server::feed::{Feed, is_served};
 

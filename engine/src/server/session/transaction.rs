@@ -6,13 +6,13 @@ use gridkv_core::resp::{Reply, encode_command};
 use smallvec::SmallVec;
 
 use super::Session;
-use crate::core::World;
-use crate::core::account::Weight;
-use crate::core::forward::Waiter;
-use crate::core::job::Tokens;
-use crate::core::tasks::Urgency;
 use crate::error::Error;
 use crate::handle::Handle;
+use crate::runtime::World;
+use crate::runtime::account::Weight;
+use crate::runtime::forward::Waiter;
+use crate::runtime::job::Tokens;
+use crate::runtime::tasks::Urgency;
 use crate::server::block::steps::{self, Tried};
 use crate::server::block::trip::{self, Asked};
 use crate::server::block::{Bench, Block, Watch, Words, are_as_they_were, reply_of};

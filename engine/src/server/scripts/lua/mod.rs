@@ -257,7 +257,7 @@ fn ask(
         ));
     };
     if name.eq_ignore_ascii_case(b"time") {
-        let millis = crate::core::wall_time().as_millis();
+        let millis = crate::runtime::wall_time().as_millis();
         let parts = [millis / 1_000, millis % 1_000 * 1_000];
         return Ok(Value::Array(parts.map(|it| Value::Bulk(it.to_string().into_bytes())).into()));
     }
