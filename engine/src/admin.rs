@@ -40,12 +40,12 @@ use self::history::History;
 use self::newcomers::{Newcomer, Newcomers, Settled};
 use self::overview::Overview;
 use crate::cluster::changes::Order;
+use crate::core::acl::denied::{Denied, Reason};
 use crate::error::OpenError;
 use crate::handle::Handle;
 use crate::health::Health;
 use crate::listen::listen;
 use crate::server::secure::identify;
-use crate::server::users::{Denied, Reason};
 use crate::tls::Identity;
 
 /// Time limit for each write, and for a whole answer.

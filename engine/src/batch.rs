@@ -8,18 +8,18 @@ use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::resp::Value;
 
-use crate::cluster::machine::Incoming;
-use crate::error::Error;
+use crate::core::disk_queue::Parked;
+use crate::core::equivalent::{self, Words};
+use crate::core::error::Error;
+use crate::core::job::{Access, Job};
+use crate::core::replication::Incoming;
+use crate::core::shard::{Key, SetOptions, SetOutcome, Shard};
+use crate::core::shards::Shards;
+use crate::core::wait::Holds;
 use crate::handle::Handle;
 use crate::patience;
-use crate::runtime::equivalent::{self, Words};
-use crate::runtime::held::Holds;
-use crate::runtime::job::{Access, Job};
 use crate::runtime::mailbox::Message;
-use crate::runtime::parking::Parked;
-use crate::runtime::shards::Shards;
 use crate::runtime::{Core, World};
-use crate::shard::{Key, SetOptions, SetOutcome, Shard};
 
 enum Operation {
     Get,

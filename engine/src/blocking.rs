@@ -9,11 +9,11 @@ use gridkv_cluster::Version;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::changes::{BlockingChanges, ChangeCursor};
-use crate::error::{Error, Outcome};
+use crate::core::error::{Error, Outcome};
+use crate::core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::handle::Handle;
 use crate::health::Health;
 use crate::patience;
-use crate::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::snapshot::{SnapshotError, SnapshotInfo};
 use crate::walk::BlockingKeys;
 

@@ -18,7 +18,7 @@ use gridkv_storage::changes::{ChangeLog, ChangeReader, Seen, change_log};
 use gridkv_storage::sync_log::Sequence;
 use rkyv::util::AlignedVec;
 
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::node::Node;
 

@@ -15,17 +15,15 @@ use gridkv_cluster::{ShardRange, Token, Version, WallTime};
 use gridkv_core::resp::Value;
 use gridkv_storage::{LogStats, Stats};
 
-use crate::error::Error;
+use crate::core::equivalent::{self, Equivalent, Words};
+use crate::core::error::Error;
+use crate::core::job::{About, Access, Answer, Copies, Tokens, once, repeatable, repeatable_about};
+use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use crate::core::shards::Shards;
 use crate::node::Node;
 use crate::runtime::Core;
 use crate::runtime::claims::Claims;
-use crate::runtime::equivalent::{self, Equivalent, Words};
-use crate::runtime::job::{
-    About, Access, Answer, Copies, Tokens, once, repeatable, repeatable_about,
-};
 use crate::runtime::mailbox::Message;
-use crate::runtime::shards::Shards;
-use crate::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::{Consistency, patience};
 

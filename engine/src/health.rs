@@ -9,16 +9,16 @@ use gridkv_cluster::token::SLOT_COUNT;
 
 use crate::cluster::control::CONTROL_CORE;
 use crate::cluster::face::Copies;
-use crate::cluster::machine::readiness::Unready;
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
-use crate::error::Error;
+use crate::core::disk_queue::Stuck;
+use crate::core::error::Error;
+use crate::core::replication::readiness::Unready;
+use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
-use crate::runtime::parking::Stuck;
 use crate::runtime::tasks::pause;
 use crate::runtime::{Core, World};
 use crate::server::commands::latency::taken;
-use crate::shard::Shard;
 
 /// Interval between two checks whether the engine is ready.
 const LOOK: Duration = Duration::from_millis(20);

@@ -58,6 +58,7 @@ mod blocking;
 mod changes;
 mod cluster;
 mod config;
+mod core;
 mod cpus;
 mod data;
 mod error;
@@ -76,11 +77,10 @@ mod otlp;
 mod patience;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
-pub mod rdb;
+pub use crate::core::rdb;
 mod runtime;
 mod server;
 mod settings;
-mod shard;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;
@@ -123,7 +123,12 @@ pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, TlsConfig,
 };
-pub use crate::error::{Error, OpenError, Outcome, ShutdownError};
+pub use crate::core::error::{Error, Outcome};
+pub use crate::core::shard::{
+    Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
+};
+pub use crate::core::walk::Cursor;
+pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
 pub use crate::health::{ClusterMember, Health, Verdict};
 pub use crate::local::{Local, Spawned};
@@ -131,11 +136,8 @@ pub use crate::local_core::LocalCore;
 use crate::node::Threads;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
-pub use crate::shard::{
-    Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
-};
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
-pub use crate::walk::{BlockingKeys, Cursor, Keys, Page};
+pub use crate::walk::{BlockingKeys, Keys, Page};
 use gridkv_net::transport::Transport;
 use gridkv_storage::{Backend, Registry};
 

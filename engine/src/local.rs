@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use gridkv_cluster::{Token, Version};
 
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::job::Access;
+use crate::core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use crate::core::wait::Hold;
 use crate::handle::Handle;
-use crate::runtime::held::Hold;
-use crate::runtime::job::Access;
 use crate::runtime::tasks::{Stopping, Tenant};
-use crate::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
 /// [`Builder::service`](crate::Builder::service)). Not `Send`: it stays on its core.
@@ -136,7 +136,7 @@ impl Local {
     ///
     /// [`Error::NotDurable`] where a log has failed, and as [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut crate::runtime::shards::Shards| {
+        let hold_all = |shards: &mut crate::core::shards::Shards| {
             shards.iter_mut().for_each(Shard::hold_all);
         };
         self.handle.on_shards(self.core(), hold_all).await

@@ -4,7 +4,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use crate::Engine;
-use crate::error::{Error, ShutdownError};
+use crate::core::error::Error;
+use crate::error::ShutdownError;
 use crate::handle::Handle;
 use crate::local::Local;
 use crate::runtime::host::Hosted;

@@ -10,12 +10,12 @@ use std::time::Duration;
 use gridkv_storage::LogStats;
 
 use crate::cluster::status::{PeerStatus, Status};
-use crate::error::Error;
+use crate::core::acl::denied::Reason;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::latencies::{Sizes, Taken};
 use crate::runtime::waits::Waits;
 use crate::runtime::{Core, Snapshot};
-use crate::server::users::Reason;
 
 /// The sums over all cores.
 pub(crate) struct Totals {

@@ -25,7 +25,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::cluster::machine::traces::{Part, Span};
+use crate::core::replication::traces::{Part, Span};
 
 /// Spans that wait to be sent, and that are sent at a time.
 const QUEUE_LEN: usize = 2_048;

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use futures_lite::future::block_on;
 
 use crate::config::{Config, OPTIONS};
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Core;
 use crate::{Durability, Engine, Eviction};

@@ -24,17 +24,18 @@ use gridkv_net::ring::ConnectionId;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
-use crate::cluster::machine::{Incoming, LinkId, Machine, Output, Parts, Place};
-use crate::error::Error;
-use crate::runtime::account::Account;
-use crate::runtime::equivalent::{self, Words};
-use crate::runtime::forward::{About, CoreLinks, Waiter};
-use crate::runtime::job::{Access, Job};
+use crate::core::account::Account;
+use crate::core::commands::table::command_of;
+use crate::core::equivalent::{self, Words};
+use crate::core::error::Error;
+use crate::core::forward::{About, CoreLinks};
+use crate::core::job::{Access, Job};
+use crate::core::replication::{Incoming, Machine, Output, Parts, Place};
+use crate::core::reply_to::{Asker, LinkId, Part, Waiter};
+use crate::core::request::Request;
+use crate::core::shard::{Condition, Expiry, SetOptions, Shard};
+use crate::core::shards::{Layout, Shards};
 use crate::runtime::mailbox::Message;
-use crate::runtime::request::{Asker, Request};
-use crate::runtime::shards::{Layout, Shards};
-use crate::server::commands::{Part, command_of};
-use crate::shard::{Condition, Expiry, SetOptions, Shard};
 
 /// Longest value, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;

@@ -37,14 +37,14 @@ use futures_lite::future::block_on;
 use gridkv_cluster::{Slot, Timestamp, WallTime};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
+use crate::core::error::Error;
+use crate::core::job::Tokens;
+use crate::core::shard::Shard;
+use crate::core::shards::Shards;
 use crate::data::Data;
-use crate::error::Error;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::job::Tokens;
-use crate::runtime::shards::Shards;
 use crate::runtime::{Core, wall_time};
-use crate::shard::Shard;
 
 /// Longest wait for the wall clock: it passes the cut within a millisecond, unless it was set back.
 const WALL_LIMIT: Duration = Duration::from_millis(20);

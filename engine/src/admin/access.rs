@@ -21,8 +21,8 @@ use futures_lite::future::block_on;
 
 use super::{HttpRequest, Method};
 use crate::config::{ClientCertificates, Config};
+use crate::core::commands::table::command_of;
 use crate::handle::Handle;
-use crate::server::commands::command_of;
 
 /// Domains that nobody can register, and that of services in Kubernetes.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::verdicts::Verdicts;
 use crate::cluster::status::Status;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::metrics::Totals;
 use crate::runtime::latencies::{Taken, Times};

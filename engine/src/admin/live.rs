@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use super::history::{History, Sample};
 use super::overview::Overview;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Core;
+use crate::runtime::redaction::name_and_keys;
 use crate::runtime::slowlog::{LogKind, SlowEntry};
 use crate::server::commands::key_reports::{big_keys, hot_keys};
-use crate::server::commands::name_and_keys;
 
 /// The page, with its style and its script, so that nothing else is fetched.
 pub(super) fn page() -> String {

@@ -4,7 +4,7 @@ use gridkv_cluster::wire::call::Report;
 use serde::Serialize;
 
 use crate::cluster::status::Status;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::events::Event;
 use crate::handle::Handle;
 use crate::metrics::Totals;

@@ -23,7 +23,7 @@ use gridkv_net::transport::{First, read_preamble};
 use super::control::{Control, Desk, LISTENER, TURN_COUNT_MAX};
 use super::link::{Link, State};
 use super::links::{Links, close, random};
-use super::machine::LinkId;
+use crate::core::reply_to::LinkId;
 use crate::runtime::mailbox::Message;
 use crate::strangers::{Origin, Rules, Strangers};
 

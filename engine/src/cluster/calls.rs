@@ -18,9 +18,9 @@ use gridkv_storage::KeyRange;
 
 use super::control::{CONTROL_CORE, Control, Desk};
 use super::link::Target;
-use super::machine::LinkId;
 use super::{Told, backup};
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::reply_to::LinkId;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::mailbox::Message;

@@ -7,7 +7,7 @@ use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
 
 use super::control::CONTROL_CORE;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Core;
 

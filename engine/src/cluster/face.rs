@@ -19,7 +19,7 @@ use gridkv_cluster::{Slot, Token};
 
 use super::control::CONTROL_CORE;
 use super::status::{MemberStatus, Status};
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 
 /// The number of copies that answer.

@@ -21,8 +21,8 @@ use gridkv_cluster::{Instant, NodeId};
 use gridkv_net::ring::ConnectionId;
 
 use super::batches::Batches;
-use super::machine::Place;
 use super::peers::Traffic;
+use crate::core::replication::Place;
 use crate::tls::Secure;
 
 /// Pauses between attempts: the first, and the longest.

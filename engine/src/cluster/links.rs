@@ -31,11 +31,12 @@ use gridkv_net::ring::{ConnectionId, DataRing};
 use super::Told;
 use super::arrivals::rules;
 use super::link::{Link, State, Target, WAITING_BYTES_MAX};
-use super::machine::{LinkId, Place};
 use super::peers::Traffic;
 use super::status::Figures;
 use super::transport::Carrier;
 use super::troubles::Troubles;
+use crate::core::replication::Place;
+use crate::core::reply_to::LinkId;
 use crate::strangers::Strangers;
 
 /// Time for the last message to a peer that is refused, which has the reason.

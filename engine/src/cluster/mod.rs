@@ -37,7 +37,6 @@ pub mod identity_files;
 mod keeper;
 pub(crate) mod link;
 pub(crate) mod links;
-pub(crate) mod machine;
 mod peers;
 pub(crate) mod replicas;
 pub(crate) mod reports;

@@ -6,13 +6,12 @@ use gridkv_cluster::{NodeId, Now};
 use gridkv_storage::ReadError;
 
 use super::control;
-use super::machine::{Machine, Output};
-use crate::runtime::parking::Wait;
-use crate::runtime::request::Asker;
-use crate::runtime::shards::Shards;
+use crate::core::replication::{Machine, Output};
+use crate::core::reply_to::{Asker, Part};
+use crate::core::shard::Shard;
+use crate::core::shards::Shards;
+use crate::core::wait::Wait;
 use crate::runtime::{Core, World};
-use crate::server::commands::Part;
-use crate::shard::Shard;
 
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]

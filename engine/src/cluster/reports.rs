@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::wire::VERSION_REPORTS;
 use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
 
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::Totals;
 use crate::runtime::Core;
-use crate::shard::Shard;
 
 /// Time after which a report says nothing any more.
 const KNOWN_FOR: Duration = Duration::from_secs(30);

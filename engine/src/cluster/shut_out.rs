@@ -14,7 +14,7 @@ use gridkv_cluster::topology::agreement::Tag;
 
 use super::control::{Control, Desk};
 use super::keeper;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Core;
 

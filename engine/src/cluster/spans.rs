@@ -8,7 +8,7 @@
 
 use gridkv_cluster::NodeId;
 
-use super::machine::traces::{Part, Span};
+use crate::core::replication::traces::{Part, Span};
 use crate::runtime::Core;
 
 const TARGET: &str = "gridkv::trace";

@@ -24,13 +24,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::control::{CONTROL_CORE, Control, Parts};
 use super::links::{Links, random};
-use super::machine::{self, Machine};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
 use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
 use crate::config::{ClusterConfig, Config};
+use crate::core::account::Account;
+use crate::core::replication::{self, Machine};
 use crate::error::OpenError;
-use crate::runtime::account::Account;
 
 #[cfg(feature = "otlp")]
 use crate::otlp::Collector;
@@ -265,7 +265,7 @@ impl ClusterNode {
         waiting: Account,
     ) -> Machine {
         let clock = HybridClock::new(NodeId(0), resume_after.timestamp, options.clock_drift_max);
-        let mut machine = Machine::new(machine::Parts {
+        let mut machine = Machine::new(replication::Parts {
             config: coordinator_config(options),
             clock,
             sync_log_bytes: options.sync_log_bytes,

@@ -16,7 +16,7 @@ use super::Told;
 use super::control::CONTROL_CORE;
 use super::face::Leaders;
 use super::peers::{PeerFigures, Traffic};
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::{Core, World};
 

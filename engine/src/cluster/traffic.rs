@@ -13,8 +13,8 @@ use gridkv_net::ring::{ConnectionId, DataRing, Received};
 use super::Told;
 use super::control::CONTROL_CORE;
 use super::links::{Change, Links};
-use super::machine::LinkId;
 use super::start::ClusterNode;
+use crate::core::reply_to::LinkId;
 use crate::runtime::Core;
 use crate::runtime::mailbox::Message;
 

@@ -5,13 +5,13 @@ use std::panic::AssertUnwindSafe;
 use futures_lite::FutureExt;
 
 use super::Handle;
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::job::{About, Access, Copies, Tokens, repeatable_about};
+use crate::core::shard::Shard;
+use crate::core::shards::Shards;
 use crate::local::{Local, Spawned};
 use crate::runtime::Core;
-use crate::runtime::job::{About, Access, Copies, Tokens, repeatable_about};
 use crate::runtime::mailbox::Message;
-use crate::runtime::shards::Shards;
-use crate::shard::Shard;
 
 impl Handle {
     /// Runs `work` on the core that owns `key`, with the key's shard: any number of operations at

@@ -15,11 +15,12 @@ use std::sync::Arc;
 
 use gridkv_cluster::Token;
 
-use super::job::{Access, Job};
 use super::mailbox::Message;
-use super::shards::Shards;
 use super::{Core, World};
-use crate::error::Error;
+use crate::core::disk_queue::Parked;
+use crate::core::error::Error;
+use crate::core::job::{Access, Job};
+use crate::core::shards::Shards;
 use crate::node::Node;
 
 /// The claims of one block on several cores. They are released when this is dropped.
@@ -222,7 +223,7 @@ impl Core {
         let left = Cell::new(waiting.len());
         let claim = Rc::new(Claim { tokens, left, claimant: RefCell::new(Some(claimant)) });
         for token in waiting {
-            self.world.parking.queue(token, super::parking::Parked::Claim(Rc::clone(&claim)));
+            self.world.parking.queue(token, Parked::Claim(Rc::clone(&claim)));
         }
     }
 

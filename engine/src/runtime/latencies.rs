@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use smallvec::SmallVec;
 
-use crate::server::commands::{Command, Flag, Run, all, place_of};
+use crate::core::commands::table::{all, place_of};
+use crate::core::commands::{Command, Flag, Run};
 
 /// Times are recorded with two digits, from a microsecond to a hundred seconds.
 const NANOS_MIN: u64 = 1_000;
@@ -282,7 +283,7 @@ impl Latencies {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::commands::command_of;
+    use crate::core::commands::table::command_of;
 
     const MILLI: Duration = Duration::from_millis(1);
 

@@ -14,11 +14,11 @@ use event_listener::Event;
 use gridkv_net::ring::Doorbell;
 
 use super::Core;
-use super::forward::{Answers, Requests};
-use super::job::Job;
 use crate::cluster::Told;
 use crate::config::ClientAddress;
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::forward::{Answers, Requests};
+use crate::core::job::Job;
 use crate::server::block::trip::Trip;
 
 /// Largest number of messages in a mailbox. A message between cores is a whole batch.

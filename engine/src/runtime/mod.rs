@@ -23,24 +23,17 @@
 //! - A panic ends only the core that it happened on: its clients are disconnected, calls for its
 //!   shards fail with an error that says so, and the other cores go on.
 
-pub(crate) mod account;
 pub(crate) mod claims;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
-pub(crate) mod equivalent;
 mod error_counts;
-pub(crate) mod forward;
-pub(crate) mod held;
 pub(crate) mod host;
 pub(crate) mod hot_keys;
-pub(crate) mod job;
 pub(crate) mod latencies;
 pub(crate) mod mailbox;
-pub(crate) mod parking;
 pub(crate) mod pump;
 pub(crate) mod rates;
-pub(crate) mod request;
-pub(crate) mod shards;
+pub(crate) mod redaction;
 pub(crate) mod slowlog;
 pub(crate) mod spikes;
 mod stores;
@@ -57,28 +50,28 @@ use gridkv_cluster::WallTime;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
-use self::account::{Account, Effort, Kept, Owner, Unread};
 use self::error_counts::ErrorCounts;
-use self::forward::CoreLinks;
-use self::held::Held;
 use self::hot_keys::HotKeys;
 use self::latencies::{Begun, Latencies};
-use self::parking::Parking;
 use self::rates::{PerSecond, Rates};
-use self::shards::Shards;
+use self::redaction::shown_words;
 use self::slowlog::{LogKind, Slowlog};
 use self::tasks::{Tasks, Tenant};
 use self::turns::{Longest, Turns};
 use self::waits::{Queues, Waits};
-use crate::cluster::machine::{Incoming, Lookups, Machine};
 use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
+use crate::core::account::{Account, Effort, Kept, Owner, Unread};
+use crate::core::acl::User;
+use crate::core::commit_queue::Held;
+use crate::core::disk_queue::Parking;
+use crate::core::forward::CoreLinks;
+use crate::core::replication::{Incoming, Lookups, Machine};
+use crate::core::shards::Shards;
 use crate::node::Node;
 use crate::server::Server;
-use crate::server::commands::shown_words;
 use crate::server::feed::Feed;
 use crate::server::session::{Client, ParsedRequests};
-use crate::server::users::User;
 
 /// A time in which clients wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

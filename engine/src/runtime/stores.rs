@@ -6,14 +6,16 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Now, Token};
 use gridkv_storage::ReadError;
 
-use super::held::{HeldAnswers, Hold, HoldState, Holds};
-use super::job::{Access, Job};
-use super::parking::{FreeJob, Parked, Ready, Stuck, Wait, Waits};
 use super::{Core, World};
-use crate::cluster::machine::Incoming;
-use crate::error::Error;
-use crate::server::commands::{Failure, Part};
-use crate::shard::Shard;
+use crate::core::commands::failure::Failure;
+use crate::core::commit_queue::HeldAnswers;
+use crate::core::disk_queue::{FreeJob, Parked, Ready, Stuck};
+use crate::core::error::Error;
+use crate::core::job::{Access, Job};
+use crate::core::replication::Incoming;
+use crate::core::reply_to::Part;
+use crate::core::shard::Shard;
+use crate::core::wait::{Hold, HoldState, Holds, Wait, Waits};
 
 impl World {
     /// The time of the present turn, as stores count it.

@@ -20,11 +20,11 @@ use glommio::timer::Timer;
 use glommio::{Latency, Shares, TaskQueueHandle};
 use gridkv_net::ring::Doorbell;
 
-use super::forward::Waiter;
-use super::held::Hold;
 use super::turns::{Phase, Turns};
-use crate::error::Error;
-use crate::shard::Shard;
+use crate::core::error::Error;
+use crate::core::reply_to::Waiter;
+use crate::core::shard::Shard;
+use crate::core::wait::Hold;
 
 /// The priority of a task, by who waits for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

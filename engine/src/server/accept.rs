@@ -10,8 +10,8 @@ use super::Server;
 use super::commands::scope::{Presence, ScopeCell};
 use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
-use super::users::DEFAULT;
 use crate::config::{ClientAddress, ClientCertificates};
+use crate::core::acl::DEFAULT;
 use crate::runtime::World;
 use crate::runtime::mailbox::Message;
 

@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
-use super::commands::Failure;
+use super::Server;
 use super::session::{Phase, Session};
-use super::users::User;
-use super::{Server, glob};
 use crate::changes::{Changes, Found};
+use crate::core::account::{ENTRY_BYTES, Share};
+use crate::core::acl::User;
+use crate::core::commands::failure::Failure;
+use crate::core::glob;
 use crate::runtime::World;
-use crate::runtime::account::{ENTRY_BYTES, Share};
 
 /// Prefixes of the channels for events of a key, and for keys of an event.
 const KEYSPACE: &[u8] = b"__keyspace@0__:";

@@ -15,9 +15,6 @@ mod accept;
 pub(crate) mod block;
 pub(crate) mod commands;
 pub(crate) mod feed;
-pub(crate) mod glob;
-pub(crate) mod replies;
-pub(crate) mod scripts;
 pub(crate) mod secure;
 pub(crate) mod session;
 mod strangers;
@@ -30,12 +27,11 @@ use std::time::{Duration, Instant};
 
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 
-use self::commands::Part;
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
+use crate::core::account::Unread;
+use crate::core::reply_to::{Part, Waiter};
 use crate::runtime::World;
-use crate::runtime::account::Unread;
-use crate::runtime::forward::Waiter;
 use crate::runtime::latencies::Held;
 use crate::runtime::waits::Reason;
 use crate::strangers::Strangers;

@@ -17,11 +17,12 @@ use futures_lite::future::block_on;
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_storage::KeyRange;
 
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::job::{self, Answer};
+use crate::core::shards::Shards;
+use crate::core::walk::Cursor;
 use crate::handle::Handle;
-use crate::runtime::job::{self, Answer};
 use crate::runtime::mailbox::Message;
-use crate::runtime::shards::Shards;
 
 /// Index slots looked at in one step of a walk over all keys: some two thousand keys, of which a step
 /// copies those that match, in about a millisecond.
@@ -36,51 +37,6 @@ struct Rest {
     keys: KeyRange,
     /// The next token, if the store does not keep the order of keys.
     token: Option<Token>,
-}
-
-/// A position in a walk over all keys ([`Handle::scan`]). Its text and number are the cursor of Redis'
-/// `SCAN`.
-///
-/// It is below 2^53, since clients hold it in signed integers (phpredis) and in floating-point numbers (Lua,
-/// JavaScript). So it leaves out the lowest bits of its token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cursor(u64);
-
-/// The number of bits of a token that a cursor leaves out.
-const LEFT_OUT_BITS: u32 = 11;
-
-impl Cursor {
-    /// Before the first key.
-    pub const START: Self = Self(0);
-
-    /// The position before a token; `None` where no cursor can stand. Nearly every step ends where one can: two
-    /// keys whose tokens differ only in the bits left out are rare.
-    pub(crate) const fn before(token: Token) -> Option<Self> {
-        let is_exact = token.0.trailing_zeros() >= LEFT_OUT_BITS;
-        if is_exact { Some(Self(token.0 >> LEFT_OUT_BITS)) } else { None }
-    }
-
-    /// The first token after the position; `None` after all tokens.
-    pub(crate) const fn token(self) -> Option<Token> {
-        if self.0 >> (u64::BITS - LEFT_OUT_BITS) > 0 {
-            return None;
-        }
-        Some(Token(self.0 << LEFT_OUT_BITS))
-    }
-}
-
-impl std::fmt::Display for Cursor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl FromStr for Cursor {
-    type Err = std::num::ParseIntError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map(Self)
-    }
 }
 
 /// The result of one step of a walk.
@@ -331,7 +287,7 @@ mod tests {
         (0..5_000).for_each(|number| writer.set(format!("{number}"), "").unwrap());
         let (mut at, mut found) = (Some(Cursor::START), Vec::new());
         while let Some(from) = at {
-            assert!(from.0 < 1 << 53);
+            assert!(from.to_string().parse::<u64>().unwrap() < 1 << 53);
             assert_eq!(from.token().and_then(Cursor::before), Some(from));
             let page = block_on(store.scan(from, "")).unwrap();
             found.extend(page.keys);
@@ -341,12 +297,5 @@ mod tests {
         found.dedup();
         assert_eq!(found.len(), 5_000);
         engine.shutdown().unwrap();
-    }
-
-    #[test]
-    fn a_cursor_stands_only_where_it_leaves_out_nothing() {
-        assert_eq!(Cursor::before(Token(3 << 62)), Some(Cursor(3 << 51)));
-        assert_eq!(Cursor::before(Token((3 << 62) + 1)), None);
-        assert_eq!("18446744073709551615".parse::<Cursor>().unwrap().token(), None);
     }
 }

@@ -7,9 +7,9 @@ use gridkv_cluster::ShardRange;
 use gridkv_storage::KeyRange;
 
 use super::{replicated, start_step};
-use crate::error::Error;
+use crate::core::error::Error;
+use crate::core::shards::Shards;
 use crate::handle::Handle;
-use crate::runtime::shards::Shards;
 
 /// Keys that each shard is asked for in a step.
 const STEP_KEYS: usize = 256;

@@ -15,7 +15,7 @@ use gridkv_storage::KeyRange;
 
 use crate::cluster::Told;
 use crate::cluster::face::Leaders;
-use crate::error::Error;
+use crate::core::error::Error;
 use crate::handle::Handle;
 
 type Keys = Vec<Vec<u8>>;

@@ -18,18 +18,18 @@ use gridkv_cluster::{Token, Version};
 use gridkv_core::resp::Protocol;
 
 use super::steps::{in_steps, run_on_found};
-use super::{Block, Watch};
-use crate::error::Error;
+use crate::core::block::{Block, Watch};
+use crate::core::commands::failure::Failure;
+use crate::core::error::Error;
+use crate::core::job::{Answer, Tokens, repeatable};
+use crate::core::shard::overlay::{Found, PART_COST, WRITE_COST, Written};
+use crate::core::shard::{Key, Versioned};
+use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Core;
 use crate::runtime::claims::{Claimed, Claims};
-use crate::runtime::job::{Answer, Tokens, repeatable};
 use crate::runtime::mailbox::Message;
-use crate::runtime::shards::Shards;
-use crate::server::commands::Failure;
-use crate::shard::block::{Found, PART_COST, WRITE_COST, Written};
-use crate::shard::{Key, Versioned};
 
 pub(crate) type Keys = Vec<(Token, Vec<u8>)>;
 

@@ -4,7 +4,7 @@
 //!   claim the keys -> run some requests, and keep their writes -> ... -> write all at once -> give back
 //! ```
 //!
-//! A step ends when the turn has taken enough work ([`Effort`](crate::runtime::account::Effort)), and does at least one
+//! A step ends when the turn has taken enough work ([`Effort`](crate::core::account::Effort)), and does at least one
 //! request, or one key of a request over many. A record that has to be read from disk ends a step, too, and what was
 //! done before it is not done again.
 
@@ -12,15 +12,16 @@ use gridkv_cluster::Token;
 use gridkv_core::resp::Protocol;
 
 use super::apart::{Keys, Reading};
-use super::{Bench, Block, Progress, Watch, are_as_they_were};
-use crate::error::Error;
+use crate::core::block::{Block, Progress, Watch, are_as_they_were};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::scope::Bench;
+use crate::core::error::Error;
+use crate::core::job::Tokens;
+use crate::core::shard::Versioned;
+use crate::core::shard::overlay::{Block as Kept, Found, Written};
+use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::runtime::Core;
-use crate::runtime::job::Tokens;
-use crate::runtime::shards::Shards;
-use crate::server::commands::Failure;
-use crate::shard::Versioned;
-use crate::shard::block::{Block as Kept, Found, Written};
 
 /// Does work on the shards of a core in steps. Each is done by `step`, which returns the result with the last one.
 ///

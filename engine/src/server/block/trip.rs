@@ -24,18 +24,19 @@ use gridkv_cluster::Token;
 use gridkv_core::resp::Protocol;
 
 use super::apart::{self, Keys};
-use super::{Bench, Block, Watch, reply_of};
-use crate::error::Error;
+use crate::core::block::{Block, Watch, reply_of};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::scope::Bench;
+use crate::core::error::Error;
+use crate::core::reply_to::Waiter;
+use crate::core::shard::Versioned;
+use crate::core::shard::overlay::{Found, Written};
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::claims::Claims;
-use crate::runtime::forward::Waiter;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::Urgency;
 use crate::runtime::{Core, World};
-use crate::server::commands::Failure;
-use crate::shard::Versioned;
-use crate::shard::block::{Found, Written};
 
 /// A block that a client waits for.
 pub(crate) struct Asked {
@@ -85,7 +86,7 @@ pub(crate) fn set_out(world: &mut World, asked: Asked) {
     let (asked, found) = (Some(asked), Vec::new());
     let mut trip = Trip { node, asked, stops, at: 0, found, claims, done: None };
     // If replies wait for logs, waiting for one core after the other would take long.
-    if world.shards.iter().any(crate::shard::Shard::holds_writes) || !trip.claim(world) {
+    if world.shards.iter().any(crate::core::shard::Shard::holds_writes) || !trip.claim(world) {
         return trip.run_apart(world);
     }
     trip.at = 1;

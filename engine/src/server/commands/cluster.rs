@@ -13,15 +13,17 @@ use gridkv_core::resp::Reply;
 
 use super::node::Task;
 use super::scope::Scope;
-use super::strings::len_integer;
-use super::{Failure, SessionCall, TaskCall, integer, is_word, text};
+use super::{SessionCall, TaskCall};
 use crate::cluster::face::{Face, Node};
 use crate::cluster::status::Status;
-use crate::error::Error;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::strings::len_integer;
+use crate::core::commands::{integer, is_word, text};
+use crate::core::error::Error;
+use crate::core::job::Tokens;
+use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::health::Verdict;
-use crate::runtime::job::Tokens;
-use crate::runtime::shards::Shards;
 
 /// Index places that one step of a walk over a slot's keys looks at: one to two hundred keys. At the end
 /// of a slot, the rest of a step is spent on the keys behind it.
@@ -52,7 +54,7 @@ fn check_enabled(handle: &Handle) -> Result<(), Failure> {
 }
 
 /// `CLUSTER INFO`
-pub(super) fn info(call: TaskCall) -> Task {
+pub(crate) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, face) = face(&call).await?;
         let counts = face.counts;
@@ -79,7 +81,7 @@ pub(super) fn info(call: TaskCall) -> Task {
 }
 
 /// `CLUSTER MYID`
-pub(super) fn my_id(call: TaskCall) -> Task {
+pub(crate) fn my_id(call: TaskCall) -> Task {
     Box::pin(async move {
         let (_, face) = face(&call).await?;
         let own = face.nodes.iter().find(|node| node.is_self);
@@ -89,7 +91,7 @@ pub(super) fn my_id(call: TaskCall) -> Task {
 }
 
 /// `CLUSTER NODES`: each member with the slots that it leads.
-pub(super) fn nodes(call: TaskCall) -> Task {
+pub(crate) fn nodes(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, face) = face(&call).await?;
         let masters = face.masters();
@@ -124,7 +126,7 @@ fn range_text((first, last): &(u16, u16)) -> String {
 }
 
 /// `CLUSTER SHARDS`: one shard for each master, with the nodes that keep copies of all its slots.
-pub(super) fn shards(call: TaskCall) -> Task {
+pub(crate) fn shards(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, face) = face(&call).await?;
         call.client.scope.divide(status.leaders);
@@ -174,7 +176,7 @@ fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
 }
 
 /// `CLUSTER SLOTS`: each run of slots with its master, then the replicas that answer.
-pub(super) fn slots(call: TaskCall) -> Task {
+pub(crate) fn slots(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, face) = face(&call).await?;
         call.client.scope.divide(status.leaders);
@@ -200,7 +202,7 @@ pub(super) fn slots(call: TaskCall) -> Task {
 
 /// `READONLY`, `READWRITE`, `ASKING`: sent by clients that know of clusters, and without effect,
 /// since any node serves any key.
-pub(super) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     check_enabled(&Handle::of_command(&call.world.node))?;
     call.client.scope.divide(None);
     call.reply.ok();
@@ -208,13 +210,13 @@ pub(super) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
 }
 
 /// `CLUSTER KEYSLOT key`
-pub(super) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     call.reply.integer(i64::from(Slot::of(call.arguments[2]).number()));
     Ok(())
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`
-pub(super) fn count_keys_in_slot(call: TaskCall) -> Task {
+pub(crate) fn count_keys_in_slot(call: TaskCall) -> Task {
     Box::pin(async move {
         let slot = slot_of_number(integer(&call.arguments[2])?);
         let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
@@ -230,7 +232,7 @@ pub(super) fn count_keys_in_slot(call: TaskCall) -> Task {
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`
-pub(super) fn keys_in_slot(call: TaskCall) -> Task {
+pub(crate) fn keys_in_slot(call: TaskCall) -> Task {
     Box::pin(async move {
         let slot = slot_of_number(integer(&call.arguments[2])?);
         let count_max = usize::try_from(integer(&call.arguments[3])?).ok();
@@ -289,7 +291,7 @@ async fn step<T: Send + 'static>(
 }
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: for this connection, from now on.
-pub(super) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     let word = match call.arguments[2..] {
         [] => {
             let level = match call.client.level {
@@ -343,7 +345,7 @@ fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
 
 /// `WAIT numreplicas timeout`: returns at once, because a write is only answered when as many replicas have it as its
 /// level says.
-pub(super) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     integer(call.arguments[1])?;
     integer(call.arguments[2])?;
     let count = replica_count(call);
@@ -352,7 +354,7 @@ pub(super) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
 }
 
 /// `WAITAOF numlocal numreplicas timeout`: the same, for writes on disk.
-pub(super) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     for word in &call.arguments[1..] {
         integer(word)?;
     }
@@ -367,7 +369,7 @@ pub(super) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
 
 /// `GRIDKV SCOPE [auto | cluster | node]`: the keys that SCAN, KEYS and DBSIZE use on this
 /// connection.
-pub(super) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     match call.arguments[2..] {
         [] => {
             let scope = match call.client.scope.known() {

@@ -2,11 +2,13 @@
 
 use gridkv_core::resp::Reply;
 
-use super::key_use::KeySeries;
-use super::table::{ALL, find};
-use super::{Command, Failure, Flag, Keys, Run, SessionCall, is_word, text};
-use crate::server::glob;
-use crate::server::users::categories;
+use super::SessionCall;
+use crate::core::acl::rules::categories;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::key_use::KeySeries;
+use crate::core::commands::table::{ALL, find};
+use crate::core::commands::{Command, Flag, Keys, Run, is_word, text};
+use crate::core::glob;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -27,7 +29,7 @@ fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
 /// Largest length of a pattern for names of commands or settings: each is compared in the same step.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
-pub(super) fn checked_pattern(pattern: &[u8]) -> std::result::Result<&[u8], Failure> {
+pub(crate) fn checked_pattern(pattern: &[u8]) -> std::result::Result<&[u8], Failure> {
     if pattern.len() <= PATTERN_BYTES_MAX {
         return Ok(pattern);
     }
@@ -49,7 +51,7 @@ fn named(name: &[u8]) -> Option<&'static Command> {
 }
 
 /// `COMMAND` without a subcommand.
-pub(super) fn command(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command(call: &mut SessionCall<'_, '_>) -> Result {
     if call.arguments.len() > 1 {
         let command = find(call.arguments[0]).expect("it was found to get here");
         return container(call, command);
@@ -63,13 +65,13 @@ pub(super) fn command(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `COMMAND COUNT`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn command_count(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_count(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(count(top_level().count()));
     Ok(())
 }
 
 /// `COMMAND INFO [name ...]`
-pub(super) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
     let names = &call.arguments[2..];
     check_count(names)?;
     if names.is_empty() {
@@ -199,7 +201,7 @@ fn write_series(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
 }
 
 /// `COMMAND DOCS [name ...]`
-pub(super) fn command_docs(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_docs(call: &mut SessionCall<'_, '_>) -> Result {
     let names = &call.arguments[2..];
     check_count(names)?;
     let commands: Vec<&Command> = if names.is_empty() {
@@ -234,7 +236,7 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
-pub(super) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
     let filter = match call.arguments[2..] {
         [] => None,
         [word, kind, value] if is_word(word, "FILTERBY") => {
@@ -268,7 +270,7 @@ pub(super) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `COMMAND GETKEYS command [argument ...]`
-pub(super) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
     let (_, keys) = keys_of(&call.arguments[2..])?;
     call.reply.array(keys.len());
     keys.iter().for_each(|key| call.reply.bulk(key));
@@ -276,7 +278,7 @@ pub(super) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
-pub(super) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Result {
     let request = &call.arguments[2..];
     let (command, keys) = keys_of(request)?;
     call.reply.array(keys.len());

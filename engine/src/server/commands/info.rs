@@ -5,20 +5,21 @@ use std::time::Duration;
 
 use gridkv_storage::LogStats;
 
+use super::TaskCall;
 use super::latency::{taken, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
 use super::session::REDIS_VERSION;
-use super::{TaskCall, text};
+use crate::core::acl::denied::Reason;
+use crate::core::commands::text;
 use crate::metrics::{
     Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
 };
 use crate::runtime::Core;
 use crate::runtime::latencies::Taken;
 use crate::runtime::waits::Waits;
-use crate::server::users::Reason;
 
 /// `INFO [section ...]`
-pub(super) fn info(call: TaskCall) -> Task {
+pub(crate) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let totals = Totals::collect(&call.handle).await?;
         let settings = |core: &mut Core| redis_settings(&core.world.settings, None);

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use super::TaskCall;
 use super::latency::number;
 use super::node::Task;
-use super::{Failure, TaskCall, integer, is_word};
-use crate::error::Error;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{integer, is_word};
+use crate::core::error::Error;
+use crate::core::shard::Key;
 use crate::handle::Handle;
 use crate::runtime::Core;
 use crate::runtime::hot_keys::HotKey;
-use crate::shard::Key;
 
 /// Default number of keys in a report.
 const COUNT: usize = 10;
@@ -87,7 +89,7 @@ fn count_of(call: &TaskCall) -> Result<usize, Failure> {
 }
 
 /// `GRIDKV HOTKEYS [COUNT count]`: keys with their requests per second, estimated from samples.
-pub(super) fn hot(call: TaskCall) -> Task {
+pub(crate) fn hot(call: TaskCall) -> Task {
     Box::pin(async move {
         let keys = hot_keys(&call.handle, count_of(&call)?).await?;
         call.reply(|reply| {
@@ -103,7 +105,7 @@ pub(super) fn hot(call: TaskCall) -> Task {
 }
 
 /// `GRIDKV BIGKEYS [COUNT count]`: keys with the sizes of their records in bytes.
-pub(super) fn big(call: TaskCall) -> Task {
+pub(crate) fn big(call: TaskCall) -> Task {
     Box::pin(async move {
         let keys = big_keys(&call.handle, count_of(&call)?).await?;
         call.reply(|reply| {

@@ -4,10 +4,12 @@ use std::fmt::Write as _;
 
 use gridkv_core::resp::Reply;
 
+use super::TaskCall;
 use super::node::Task;
-use super::strings::len_integer;
-use super::{Failure, TaskCall, integer, text};
-use crate::error::Error;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::strings::len_integer;
+use crate::core::commands::{integer, text};
+use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Core;
 use crate::runtime::latencies::{Taken, Times};
@@ -29,12 +31,12 @@ async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
     Ok(all)
 }
 
-pub(super) fn number(value: impl TryInto<i64>) -> i64 {
+pub(crate) fn number(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
 /// `LATENCY HISTOGRAM [command ...]`
-pub(super) fn histogram(call: TaskCall) -> Task {
+pub(crate) fn histogram(call: TaskCall) -> Task {
     Box::pin(async move {
         let taken = taken(&call.handle).await?;
         let wanted: Vec<String> =
@@ -82,7 +84,7 @@ fn write_buckets(reply: &mut Reply<'_>, times: &Times) {
 }
 
 /// `LATENCY LATEST`
-pub(super) fn latest(call: TaskCall) -> Task {
+pub(crate) fn latest(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
         let events: Vec<_> = spikes.iter().collect();
@@ -103,7 +105,7 @@ pub(super) fn latest(call: TaskCall) -> Task {
 }
 
 /// `LATENCY HISTORY event`
-pub(super) fn history(call: TaskCall) -> Task {
+pub(crate) fn history(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
         let event = text(&call.arguments[2]);
@@ -121,7 +123,7 @@ pub(super) fn history(call: TaskCall) -> Task {
 }
 
 /// `LATENCY RESET [event ...]`
-pub(super) fn reset(call: TaskCall) -> Task {
+pub(crate) fn reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
         let forget = move |core: &mut Core| {
@@ -137,7 +139,7 @@ pub(super) fn reset(call: TaskCall) -> Task {
 }
 
 /// `LATENCY DOCTOR`
-pub(super) fn doctor(call: TaskCall) -> Task {
+pub(crate) fn doctor(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
         let threshold = |core: &mut Core| core.world.settings.latency_threshold;
@@ -189,7 +191,7 @@ fn kind_of(word: &[u8]) -> Result<LogKind, Failure> {
 }
 
 /// `SLOWLOG GET [count]`
-pub(super) fn slowlog_get(call: TaskCall) -> Task {
+pub(crate) fn slowlog_get(call: TaskCall) -> Task {
     Box::pin(async move {
         let count = match &call.arguments[2..] {
             [] => 10,
@@ -206,7 +208,7 @@ pub(super) fn slowlog_get(call: TaskCall) -> Task {
 }
 
 /// `COMMANDLOG GET count type`
-pub(super) fn commandlog_get(call: TaskCall) -> Task {
+pub(crate) fn commandlog_get(call: TaskCall) -> Task {
     Box::pin(async move {
         let (count, kind) = (entry_count(&call.arguments[2])?, kind_of(&call.arguments[3])?);
         write_entries(&call, kind, count).await
@@ -245,7 +247,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(
 }
 
 /// `SLOWLOG LEN`, `COMMANDLOG LEN type`
-pub(super) fn log_len(call: TaskCall) -> Task {
+pub(crate) fn log_len(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
         let lens = call.handle.on_all_cores(move |core| core.world.slowlog.len(kind)).await?;
@@ -255,7 +257,7 @@ pub(super) fn log_len(call: TaskCall) -> Task {
 }
 
 /// `SLOWLOG RESET`, `COMMANDLOG RESET type`
-pub(super) fn log_reset(call: TaskCall) -> Task {
+pub(crate) fn log_reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
         call.handle.on_all_cores(move |core| core.world.slowlog.clear(kind)).await?;
@@ -266,7 +268,7 @@ pub(super) fn log_reset(call: TaskCall) -> Task {
 
 /// Writes the lines of `INFO commandstats`. Times include the time until the reply has left.
 #[expect(clippy::cast_precision_loss, reason = "an average needs no more digits")]
-pub(super) fn write_command_stats(report: &mut String, taken: &Taken) {
+pub(crate) fn write_command_stats(report: &mut String, taken: &Taken) {
     for (command, times) in taken.commands() {
         let (name, calls) = (command.name, times.histogram.len());
         let micros = times.nanos / 1_000;
@@ -283,7 +285,7 @@ pub(super) fn write_command_stats(report: &mut String, taken: &Taken) {
 
 /// Writes the lines of `INFO latencystats`.
 #[expect(clippy::cast_precision_loss, reason = "times are told to three digits behind the point")]
-pub(super) fn write_latency_stats(report: &mut String, taken: &Taken) {
+pub(crate) fn write_latency_stats(report: &mut String, taken: &Taken) {
     for (command, times) in taken.commands() {
         let micros = |quantile| times.histogram.value_at_quantile(quantile) as f64 / 1_000.0;
         let (p50, p99, p999) = (micros(0.5), micros(0.99), micros(0.999));

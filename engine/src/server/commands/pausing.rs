@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use super::TaskCall;
 use super::node::Task;
-use super::{Command, Failure, Flag, Run, TaskCall, integer, is_word};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{Command, Flag, Run, integer, is_word};
 use crate::runtime::{Core, Paused};
 
 impl Paused {
@@ -20,7 +22,7 @@ impl Paused {
 }
 
 /// `CLIENT PAUSE milliseconds [WRITE | ALL]`
-pub(super) fn pause(call: TaskCall) -> Task {
+pub(crate) fn pause(call: TaskCall) -> Task {
     Box::pin(async move {
         let millis = integer(&call.arguments[2]).ok().and_then(|it| u64::try_from(it).ok());
         let text = "ERR timeout is not an integer or out of range";
@@ -43,7 +45,7 @@ pub(super) fn pause(call: TaskCall) -> Task {
 }
 
 /// `CLIENT UNPAUSE`
-pub(super) fn unpause(call: TaskCall) -> Task {
+pub(crate) fn unpause(call: TaskCall) -> Task {
     Box::pin(async move {
         call.handle.on_all_cores(Core::end_pause).await?;
         call.reply_ok();

@@ -12,16 +12,19 @@ use std::time::Instant;
 use gridkv_cluster::{ShardRange, Slot, Token};
 use gridkv_core::resp::Reply;
 
+use super::TaskCall;
 use super::scope::{Presence, leaders_of};
-use super::strings::len_integer;
-use super::{Failure, TaskCall, integer, is_word};
 use crate::cluster::face::Leaders;
-use crate::error::Error;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::strings::len_integer;
+use crate::core::commands::{integer, is_word};
+use crate::core::error::Error;
+use crate::core::glob;
+use crate::core::job::Tokens;
+use crate::core::shards::Shards;
+use crate::core::walk::Cursor;
 use crate::handle::Handle;
-use crate::runtime::job::Tokens;
-use crate::runtime::shards::Shards;
-use crate::server::glob;
-use crate::walk::{Cursor, STEP_SLOTS, replicated, step_own};
+use crate::walk::{STEP_SLOTS, replicated, step_own};
 
 type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 
@@ -191,7 +194,7 @@ impl<'a> Scan<'a> {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
-pub(super) fn scan(call: TaskCall) -> Task {
+pub(crate) fn scan(call: TaskCall) -> Task {
     Box::pin(async move {
         let cursor = std::str::from_utf8(&call.arguments[1]).ok().and_then(|it| it.parse().ok());
         let cursor: Cursor = cursor.ok_or_else(|| Failure::text("ERR invalid cursor"))?;
@@ -218,7 +221,7 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 /// `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1: one walk over all keys,
 /// whatever the connection's scope. A cursor reads `0-{TAG}-POSITION`. Clients send it to the master of its hash tag,
 /// though any node takes it.
-pub(super) fn cluster_scan(call: TaskCall) -> Task {
+pub(crate) fn cluster_scan(call: TaskCall) -> Task {
     Box::pin(async move {
         let scan = Scan::parse(&call.arguments)?;
         let begin = match &call.arguments[1][..] {
@@ -242,7 +245,7 @@ fn position_of(cursor: &[u8]) -> Option<Token> {
 }
 
 /// `KEYS pattern`
-pub(super) fn keys(call: TaskCall) -> Task {
+pub(crate) fn keys(call: TaskCall) -> Task {
     Box::pin(async move {
         let pattern = &call.arguments[1];
         let pattern = (pattern != b"*").then_some(pattern.as_slice());
@@ -281,7 +284,7 @@ fn write_keys(reply: &mut Reply<'_>, keys: &[Vec<u8>]) {
 }
 
 /// `RANDOMKEY`
-pub(super) fn random_key(call: TaskCall) -> Task {
+pub(crate) fn random_key(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.handle.is_replicated() {
             let drawn = replicated::random_key(&call.handle).await?;
@@ -330,7 +333,7 @@ async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
 }
 
 /// `DBSIZE`
-pub(super) fn db_size(call: TaskCall) -> Task {
+pub(crate) fn db_size(call: TaskCall) -> Task {
     Box::pin(async move {
         let walk = Walk::new(&call).await?;
         let key_count = if walk.leaders.is_some() {
@@ -368,7 +371,7 @@ async fn led_key_count(handle: &Handle, walk: Walk) -> Result<u64, Failure> {
 ///
 /// A client that knows of the cluster sends it to each master. The first one flushes all nodes; the
 /// others find nothing to flush, unless a client has written meanwhile.
-pub(super) fn flush(call: TaskCall) -> Task {
+pub(crate) fn flush(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}

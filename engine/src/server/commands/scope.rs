@@ -14,10 +14,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::TaskCall;
 use super::transactions::Watches;
-use super::{Failure, TaskCall};
 use crate::cluster::face::Leaders;
-use crate::runtime::account::Owner;
+use crate::core::account::Owner;
+use crate::core::commands::failure::Failure;
 
 /// The keys that such commands use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +95,7 @@ impl Presence {
     }
 
     /// Whether a walk that goes on at `now` would be for nobody.
-    pub(super) fn is_over(&self, now: Instant) -> bool {
+    pub(crate) fn is_over(&self, now: Instant) -> bool {
         match self.0.get() {
             Stay::Here => false,
             Stay::Silent(since) => now.saturating_duration_since(since) > SILENCE_MAX,
@@ -116,7 +117,7 @@ pub(crate) struct Asker {
 }
 
 /// The leaders of slots, if the client is shown only what this node leads; `None` for all keys.
-pub(super) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
+pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
     if !call.handle.is_replicated() {
         return Ok(None);
     }

@@ -3,12 +3,15 @@
 use gridkv_core::resp::{Protocol, Reply};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::SessionCall;
 use super::docs::checked_pattern;
-use super::{Failure, SessionCall, integer, is_word, text};
 use crate::config::ClientAddress;
+use crate::core::acl::DEFAULT;
+use crate::core::acl::denied::Denied;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{integer, is_word, text};
 use crate::runtime::World;
 use crate::server::session::{Client, ReplyMode};
-use crate::server::users::{DEFAULT, Denied};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -16,7 +19,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
 /// `PING [message]`
-pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [] | [_] if call.client.only_listens() => {
             call.reply.array(2);
@@ -32,14 +35,14 @@ pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ECHO message`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.arguments[1]);
     Ok(())
 }
 
 /// `TIME`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     let now = clock_gettime(ClockId::Realtime);
     call.reply.array(2);
     call.reply.bulk(now.tv_sec.to_string().as_bytes());
@@ -48,7 +51,7 @@ pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SELECT index`: there is one database.
-pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn select(call: &mut SessionCall<'_, '_>) -> Result {
     match integer(call.arguments[1]) {
         Ok(0) => call.reply.ok(),
         Ok(_) => return Err(Failure::text("ERR DB index is out of range")),
@@ -59,7 +62,7 @@ pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `QUIT`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     call.client.wants_close = true;
     Ok(())
@@ -67,7 +70,7 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `RESET`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
     let users = &call.world.node.users;
     let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
@@ -88,7 +91,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `AUTH [username] password`
-pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
             if call.world.node.users.are_open() {
@@ -120,7 +123,7 @@ fn authenticate(client: &mut Client, world: &World, user: &[u8], password: &[u8]
 }
 
 /// `HELLO [protover [AUTH username password] [SETNAME name]]`
-pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     let mut protocol = call.client.protocol;
     let mut credentials = None;
     let mut name = None;
@@ -191,14 +194,14 @@ fn write_hello(reply: &mut Reply<'_>, client: &Client, is_replicated: bool) {
 
 /// `CLIENT ID`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(i64::try_from(call.client.id).unwrap_or(i64::MAX));
     Ok(())
 }
 
 /// `CLIENT INFO`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let line = describe(call.client, call.world, (0, 0));
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
@@ -206,7 +209,7 @@ pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// A client in the form of `CLIENT LIST`: one line.
 /// `memory`: all bytes that it takes, and those of replies that it has not read.
-pub(super) fn describe(
+pub(crate) fn describe(
     client: &Client,
     world: &World,
     (memory_bytes, unread_bytes): (usize, usize),
@@ -247,7 +250,7 @@ pub(super) fn describe(
 
 /// `CLIENT GETNAME`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.name.is_empty() {
         call.reply.null();
     } else {
@@ -257,7 +260,7 @@ pub(super) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CLIENT SETNAME name`
-pub(super) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.name = checked_name(call.arguments[2], "Client names")?;
     call.reply.ok();
     Ok(())
@@ -280,7 +283,7 @@ fn checked_name(name: &[u8], what: &str) -> Result<Vec<u8>> {
 }
 
 /// `CLIENT SETINFO LIB-NAME name`, `CLIENT SETINFO LIB-VER version`
-pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let (attribute, value) = (call.arguments[2], call.arguments[3]);
     let (target, name) = if is_word(attribute, "LIB-NAME") {
         (&mut call.client.library_name, "lib-name")
@@ -304,21 +307,21 @@ fn on_or_off(word: &[u8]) -> Result<bool> {
 }
 
 /// `CLIENT NO-EVICT ON | OFF`
-pub(super) fn set_no_evict(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn set_no_evict(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_evict = on_or_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT NO-TOUCH ON | OFF`
-pub(super) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_touch = on_or_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT REPLY ON | OFF | SKIP`
-pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
     let word = call.arguments[2];
     call.client.reply_mode = match word {
         _ if is_word(word, "ON") => ReplyMode::On,
@@ -340,14 +343,14 @@ pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CONFIG GET pattern [pattern ...]`
-pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     // They are compared with all names in one step.
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let all = super::node::redis_settings(&call.world.settings, call.world.node.tcp_address());
     let matches = |name: &str| {
-        patterns.iter().any(|pattern| crate::server::glob::matches(pattern, name.as_bytes()))
+        patterns.iter().any(|pattern| crate::core::glob::matches(pattern, name.as_bytes()))
     };
     let found: Vec<_> = all.into_iter().filter(|(name, _)| matches(name)).collect();
     call.reply.map(found.len());
@@ -360,21 +363,21 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `LATENCY LATEST`, `LATENCY HISTORY event`: nothing is recorded under these names.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(0);
     Ok(())
 }
 
 /// For commands that have nothing to do here.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn done(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn done(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT TRACKINGINFO`: nothing is tracked.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.map(3);
     call.reply.bulk(b"flags");
     call.reply.array(1);
@@ -388,7 +391,7 @@ pub(super) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLIENT UNBLOCK id`: no client is blocked.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     Ok(())
 }

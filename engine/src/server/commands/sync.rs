@@ -14,15 +14,17 @@ use std::time::Duration;
 
 use gridkv_cluster::Token;
 
-use super::{Failure, SessionCall, TaskCall, is_word, text};
-use crate::error::Error;
+use super::{SessionCall, TaskCall};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{is_word, text};
+use crate::core::error::Error;
+use crate::core::rdb::Writer;
+use crate::core::shard::Versioned;
+use crate::core::walk::Cursor;
 use crate::handle::Handle;
-use crate::rdb::Writer;
 use crate::runtime::Core;
 use crate::runtime::tasks::pause;
 use crate::server::block::steps::read_some;
-use crate::shard::Versioned;
-use crate::walk::Cursor;
 
 /// While a client has not read this many bytes, no further piece is made.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
@@ -32,7 +34,7 @@ const LOOK: Duration = Duration::from_millis(5);
 const READ_COUNT: usize = 8;
 
 /// `SYNC`
-pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>> {
+pub(crate) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>> {
     Box::pin(async move {
         let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(40).collect();
         let (mut writer, mut out) = (Writer::default(), format!("$EOF:{mark}\r\n").into_bytes());
@@ -119,7 +121,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
 }
 
 /// `REPLCONF option value`: what `redis-cli --rdb` says before `SYNC`.
-pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     let word = call.arguments[1];
     if !["capa", "rdb-only"].iter().any(|known| is_word(word, known)) {
         let text =

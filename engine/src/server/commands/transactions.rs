@@ -10,15 +10,19 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::{NodeId, Timestamp, Version};
 
-use super::{Command, Failure, KeyCall, Run, SessionCall, TaskCall, command_of, text};
-use crate::error::Error;
+use super::{SessionCall, TaskCall};
+use crate::core::account::{ENTRY_BYTES, Owner, Share};
+use crate::core::acl::User;
+use crate::core::block::{Block, Watch};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::scope::{Bench, run_request};
+use crate::core::commands::table::command_of;
+use crate::core::commands::{Command, KeyCall, Run, text};
+use crate::core::error::Error;
+use crate::core::job::Access;
+use crate::core::shard::Key;
+use crate::core::shards::{Shards, for_all};
 use crate::handle::Handle;
-use crate::runtime::account::{ENTRY_BYTES, Owner, Share};
-use crate::runtime::job::Access;
-use crate::runtime::shards::{Shards, for_all};
-use crate::server::block::{Bench, Block, Watch, run_request};
-use crate::server::users::User;
-use crate::shard::Key;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -78,7 +82,7 @@ impl Multi {
 }
 
 /// `MULTI`
-pub(super) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.is_some() {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
@@ -88,7 +92,7 @@ pub(super) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `DISCARD`
-pub(super) fn discard(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn discard(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.take().is_none() {
         return Err(Failure::text("ERR DISCARD without MULTI"));
     }
@@ -99,14 +103,14 @@ pub(super) fn discard(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `UNWATCH`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
+pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.watches.take();
     call.reply.ok();
     Ok(())
 }
 
 /// `WATCH key [key ...]`
-pub(super) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
+pub(crate) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
     Box::pin(async move {
         let (watches, owner) = (&call.client.watches, &call.client.owner);
         let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
@@ -118,9 +122,6 @@ pub(super) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
         Ok(())
     })
 }
-
-/// The replicas of a key agree on a block as one change, which its core finds out in one step.
-const KEY_BLOCK_MAX: Duration = Duration::from_millis(50);
 
 /// Keys with the versions of their values; `None` for a key without one.
 async fn versions_of(
@@ -158,128 +159,6 @@ async fn versions_of(
         versions.extend(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);
     }
     Ok(versions)
-}
-
-/// Comes before the user whose rights the scripts of a block have.
-const RIGHTS: &[u8] = b"rights";
-
-/// Encodes a block on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
-/// then each request after the number of its words; or 0 and its reply, if that is known.
-pub(crate) fn words_of(block: &Block, key: &[u8], watch: Option<&Watch>) -> Vec<Vec<u8>> {
-    let version = match watch {
-        None => "any".to_owned(),
-        Some(Watch { version: None, .. }) => "none".to_owned(),
-        Some(Watch { version: Some(Version { timestamp, node }), .. }) => {
-            format!("{}.{}", timestamp.0, node.0)
-        }
-    };
-    let kind = if block.is_multi() { "multi" } else { "one" };
-    let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
-    let mut words: Vec<Vec<u8>> = first.into();
-    words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
-    if let Some(user) = block.user() {
-        // A node that does not know this word refuses the block.
-        words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
-    }
-    for index in 0..block.len() {
-        if let Some(reply) = block.reply(index) {
-            words.extend([b"0".to_vec(), reply.to_vec()]);
-            continue;
-        }
-        let request = block.words(index);
-        words.push(request.len().to_string().into_bytes());
-        words.extend(request.iter().map(|word| word.to_vec()));
-    }
-    words
-}
-
-/// Parses the required version of a key: any, none, or a given one.
-fn parse_watched(word: &[u8]) -> Result<Option<Option<Version>>> {
-    let text = std::str::from_utf8(word).map_err(|_| Failure::Syntax)?;
-    match text {
-        "any" => return Ok(None),
-        "none" => return Ok(Some(None)),
-        _ => {}
-    }
-    let (timestamp, node) = text.split_once('.').ok_or(Failure::Syntax)?;
-    let timestamp = timestamp.parse().map_err(|_| Failure::Syntax)?;
-    let node = node.parse().map_err(|_| Failure::Syntax)?;
-    Ok(Some(Some(Version { timestamp: Timestamp(timestamp), node: NodeId(node) })))
-}
-
-/// Takes the user off the front of a block's requests, if it is there.
-fn take_user(words: &mut &[&[u8]]) -> Result<Option<Arc<User>>> {
-    let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
-    let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
-    let user = User::with_rights(&text(name), rules);
-    *words = rest;
-    user.map(|user| Some(Arc::new(user))).map_err(|_| Failure::Syntax)
-}
-
-/// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key.
-pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
-    if !call.shard.is_staged() {
-        return Err(Failure::text("ERR this is asked by nodes of a cluster"));
-    }
-    if let Some(expected) = parse_watched(call.arguments[3])?
-        && call.shard.version_of(call.key)? != expected
-    {
-        call.reply.null_array();
-        return Ok(());
-    }
-    let mut words = &call.arguments[5..];
-    let user = take_user(&mut words)?;
-    let requests = parse_requests(call.key.bytes, words)?;
-    let protocol = call.reply.protocol();
-    if call.arguments[4] == b"multi" {
-        call.reply.array(requests.len());
-    }
-    let bench = &mut Bench::shard(call.shard).with_rights_of(user);
-    let begun_at = Instant::now();
-    for request in requests {
-        if begun_at.elapsed() > KEY_BLOCK_MAX {
-            let text =
-                "ERR in a cluster a block on one key takes at most 50 ms: nothing of it was done";
-            return Err(Failure::text(text));
-        }
-        match request {
-            BlockRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
-            BlockRequest::Run(command, words) => {
-                run_request(command, words, bench, protocol, call.reply.buffer())?;
-            }
-        }
-    }
-    Ok(())
-}
-
-enum BlockRequest<'w> {
-    Replied(&'w [u8]),
-    Run(&'static Command, &'w [&'w [u8]]),
-}
-
-/// Parses the requests of a block, which must all use `key`.
-fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<BlockRequest<'w>>> {
-    let mut requests = Vec::new();
-    while let Some((count, rest)) = words.split_first() {
-        let count = usize::try_from(super::integer(count)?).map_err(|_| Failure::Syntax)?;
-        let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
-        words = rest;
-        if count == 0 {
-            requests.push(BlockRequest::Replied(request[0]));
-            continue;
-        }
-        let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
-        let can_run = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Joint(..));
-        let is_block = command.name == "gridkv|block";
-        if !can_run || is_block || !command.takes(request.len()) {
-            return Err(Failure::Syntax);
-        }
-        if command.keys_of(request).iter().any(|it| *it != key) {
-            return Err(Failure::Store(Error::WrongShard));
-        }
-        requests.push(BlockRequest::Run(command, request));
-    }
-    Ok(requests)
 }
 
 /// Whether a client may queue the command.

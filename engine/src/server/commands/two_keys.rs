@@ -19,43 +19,27 @@ use std::pin::Pin;
 use gridkv_cluster::Version;
 use gridkv_core::resp::Reply;
 
-use super::bits::{Combined, Operation};
-use super::strings::len_integer;
-use super::{Failure, TaskCall, integer, is_word};
+use super::TaskCall;
+use crate::core::block::Block;
+use crate::core::commands::bits::{Combined, Operation};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::multi_key::{
+    Move, Moved, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed, reply_renamed_if_absent,
+};
+use crate::core::commands::scope::Bench;
+use crate::core::commands::strings::len_integer;
+use crate::core::commands::table::command_of;
+use crate::core::commands::{integer, is_word};
+use crate::core::shard::overlay::{Found, Written};
+use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome};
 use crate::handle::Handle;
 use crate::server::block::steps::run_on_found;
-use crate::server::block::{Bench, Block};
-use crate::shard::block::{Found, Written};
-use crate::shard::{Condition, Expiry, SetOptions, SetOutcome};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 type Task = Pin<Box<dyn Future<Output = Result>>>;
 
-/// The result of a move or copy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Moved {
-    Done,
-    NoSource,
-    TargetExists,
-}
-
-/// The options of a move or copy.
-#[derive(Clone, Copy)]
-struct Move {
-    removes_source: bool,
-    replaces_target: bool,
-}
-
-const RENAME: Move = Move { removes_source: true, replaces_target: true };
-const RENAME_IF_ABSENT: Move = Move { removes_source: true, replaces_target: false };
-
-/// `RENAME key newkey`
-pub(super) fn rename(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    reply_renamed(move_key(bench, (words[1], words[2]), RENAME)?, reply)
-}
-
 /// `RENAME key newkey`, in a cluster.
-pub(super) fn rename_in_steps(call: TaskCall) -> Task {
+pub(crate) fn rename_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
         let moved = move_in_steps(&call.handle, (source, target), RENAME).await?;
@@ -63,25 +47,8 @@ pub(super) fn rename_in_steps(call: TaskCall) -> Task {
     })
 }
 
-fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
-    if moved == Moved::NoSource {
-        return Err(Failure::NoSuchKey);
-    }
-    reply.ok();
-    Ok(())
-}
-
-/// `RENAMENX key newkey`
-pub(super) fn rename_if_absent(
-    bench: &mut Bench<'_>,
-    words: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
-    reply_renamed_if_absent(move_key(bench, (words[1], words[2]), RENAME_IF_ABSENT)?, reply)
-}
-
 /// `RENAMENX key newkey`, in a cluster.
-pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
+pub(crate) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
         let moved = move_in_steps(&call.handle, (source, target), RENAME_IF_ABSENT).await?;
@@ -89,23 +56,8 @@ pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
     })
 }
 
-fn reply_renamed_if_absent(moved: Moved, reply: &mut Reply<'_>) -> Result {
-    if moved == Moved::NoSource {
-        return Err(Failure::NoSuchKey);
-    }
-    reply.integer(i64::from(moved == Moved::Done));
-    Ok(())
-}
-
-/// `COPY source destination [DB 0] [REPLACE]`
-pub(super) fn copy(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let moved = move_key(bench, (words[1], words[2]), parse_copy(words)?)?;
-    reply.integer(i64::from(moved == Moved::Done));
-    Ok(())
-}
-
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
-pub(super) fn copy_in_steps(call: TaskCall) -> Task {
+pub(crate) fn copy_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
         let how = parse_copy(&words)?;
@@ -113,42 +65,6 @@ pub(super) fn copy_in_steps(call: TaskCall) -> Task {
         call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
         Ok(())
     })
-}
-
-fn parse_copy(words: &[&[u8]]) -> Result<Move> {
-    let mut how = Move { removes_source: false, replaces_target: false };
-    let mut rest = words[3..].iter();
-    while let Some(word) = rest.next() {
-        if is_word(word, "REPLACE") {
-            how.replaces_target = true;
-        } else if is_word(word, "DB") {
-            if integer(rest.next().ok_or(Failure::Syntax)?)? != 0 {
-                return Err(Failure::text("ERR DB index is out of range"));
-            }
-        } else {
-            return Err(Failure::Syntax);
-        }
-    }
-    if words[1] == words[2] {
-        return Err(Failure::text("ERR source and destination objects are the same"));
-    }
-    Ok(how)
-}
-
-fn move_key(bench: &mut Bench<'_>, (source, target): (&[u8], &[u8]), how: Move) -> Result<Moved> {
-    let (from, to) = (bench.key(source), bench.key(target));
-    let Some(record) = bench.of(from.token).read(from)? else { return Ok(Moved::NoSource) };
-    let (value, expires_at) = (record.value.to_vec(), record.expires_at);
-    if !how.replaces_target && bench.of(to.token).has(to)? {
-        return Ok(Moved::TargetExists);
-    }
-    if source != target {
-        bench.of(to.token).write(to, &value, expires_at)?;
-        if how.removes_source {
-            bench.of(from.token).remove(from)?;
-        }
-    }
-    Ok(Moved::Done)
 }
 
 async fn move_in_steps(
@@ -170,36 +86,8 @@ async fn move_in_steps(
     Ok(Moved::Done)
 }
 
-/// `MSETNX key value [key value ...]`
-pub(super) fn set_all_if_absent(
-    bench: &mut Bench<'_>,
-    words: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> Result {
-    if words.len().is_multiple_of(2) {
-        return Err(Failure::Arity("msetnx".to_owned()));
-    }
-    let (pair_count, mut are_free) = (words.len() / 2, true);
-    let mut memo = bench.take_memo();
-    // First all are looked at, then all are written.
-    bench.do_parts(&mut memo, 2 * pair_count, |bench, _, at| {
-        let pair = &words[1 + at % pair_count * 2..][..2];
-        let key = bench.key(pair[0]);
-        let shard = bench.of(key.token);
-        if at < pair_count {
-            shard.check_sizes(key, pair[1])?;
-            are_free = !shard.has(key)?;
-        } else {
-            shard.write(key, pair[1], None)?;
-        }
-        Ok(are_free)
-    })?;
-    reply.integer(i64::from(are_free));
-    Ok(())
-}
-
 /// `MSETNX key value [key value ...]`, in a cluster: key by key, each agreed on.
-pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
+pub(crate) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.arguments.len().is_multiple_of(2) {
             return Err(Failure::Arity("msetnx".to_owned()));
@@ -232,7 +120,7 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
 }
 
 /// `BITOP`, in a cluster: each value is read in one step, and the result is written in one.
-pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
+pub(crate) fn combine_bits_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
         let operation = Operation::parse(&words)?;
@@ -253,11 +141,11 @@ pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
 }
 
 /// `MSETEX`, in a cluster: a condition on whether the keys exist is checked before the first is written.
-pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
+pub(crate) fn set_all_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut found = Vec::new();
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let command = super::command_of(words[0], || None).expect("it was found to get here");
+        let command = command_of(words[0], || None).expect("it was found to get here");
         let mut keys = BTreeSet::new();
         for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
             let record = call.handle.get_versioned(key).await?;
@@ -295,7 +183,7 @@ struct LcsOptions {
 type Match = ((usize, usize), (usize, usize), usize);
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
-pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
+pub(crate) fn longest_common_subsequence(call: TaskCall) -> Task {
     /// Largest number of cells of the table, of 4 bytes each: this memory is in use until the
     /// command ends.
     const CELL_COUNT_MAX: usize = 16 << 20;

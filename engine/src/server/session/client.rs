@@ -7,10 +7,10 @@ use gridkv_cluster::replication::Level;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::runtime::account::Owner;
+use crate::core::account::Owner;
+use crate::core::acl::User;
 use crate::server::commands::scope::{Asker, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
-use crate::server::users::User;
 
 /// Whether the client gets replies (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -25,15 +25,18 @@ use smallvec::SmallVec;
 
 use self::run::Piecewise;
 use self::transaction::Steps;
-use super::commands::absent::family_of;
-use super::commands::{Command, Failure, Flag, Part, Run, command_of, text};
-use super::replies::{Complete, Replies};
 use super::secure::Seal;
-use super::users::Denied;
+use crate::core::account::Effort;
+use crate::core::acl::denied::Denied;
+use crate::core::commands::absent::family_of;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::table::command_of;
+use crate::core::commands::{Command, Flag, Run, text};
+use crate::core::replies::{Complete, Replies};
+use crate::core::reply_to::Part;
+use crate::core::shard::KEY_BYTES_MAX;
+use crate::core::wait::Hold;
 use crate::runtime::World;
-use crate::runtime::account::Effort;
-use crate::runtime::held::Hold;
-use crate::shard::KEY_BYTES_MAX;
 
 pub(crate) use self::client::{Client, ReplyMode};
 

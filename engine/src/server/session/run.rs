@@ -8,19 +8,20 @@ use gridkv_core::resp::{Arguments, Reply};
 use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session};
-use crate::cluster::machine::Incoming;
+use crate::core::block::Block;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{Command, Each, Flag, Run, text};
+use crate::core::disk_queue::Parked;
+use crate::core::forward::About;
+use crate::core::replication::Incoming;
+use crate::core::replies::Gather;
+use crate::core::reply_to::{Asker, Part, Waiter};
+use crate::core::request::Request;
+use crate::core::wait::Hold;
 use crate::handle::Handle;
 use crate::runtime::World;
-use crate::runtime::forward::{About, Waiter};
-use crate::runtime::held::Hold;
-use crate::runtime::parking::Parked;
-use crate::runtime::request::{Asker, Request};
 use crate::runtime::tasks::{Urgency, pause};
-use crate::server::block::Block;
-use crate::server::commands::{
-    Command, Each, Failure, Flag, Part, Run, RunTask, SessionCall, TaskCall, docs, text,
-};
-use crate::server::replies::Gather;
+use crate::server::commands::{RunTask, SessionCall, TaskCall, docs};
 
 /// Requests of at least this many bytes are timed on their own, whatever their command.
 const TIMED_REQUEST_BYTES: usize = 64 << 10;

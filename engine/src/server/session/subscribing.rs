@@ -3,8 +3,9 @@
 use gridkv_core::resp::Reply;
 
 use super::Session;
+use crate::core::commands::failure::Failure;
+use crate::core::commands::{Command, Run, text};
 use crate::runtime::World;
-use crate::server::commands::{Command, Failure, Run, text};
 use crate::server::feed::{Feed, is_served};
 
 /// Whether a client with subscriptions may send it in RESP2.

@@ -6,20 +6,24 @@ use gridkv_core::resp::{Reply, encode_command};
 use smallvec::SmallVec;
 
 use super::Session;
-use crate::error::Error;
+use crate::core::account::Weight;
+use crate::core::block::{Block, Watch, Words, are_as_they_were, reply_of};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::key_block::words_of;
+use crate::core::commands::scope::Bench;
+use crate::core::commands::table::command_of;
+use crate::core::commands::{Command, Flag, Run};
+use crate::core::error::Error;
+use crate::core::job::Tokens;
+use crate::core::replies::Gather;
+use crate::core::reply_to::Waiter;
 use crate::handle::Handle;
 use crate::runtime::World;
-use crate::runtime::account::Weight;
-use crate::runtime::forward::Waiter;
-use crate::runtime::job::Tokens;
 use crate::runtime::tasks::Urgency;
 use crate::server::block::steps::{self, Tried};
 use crate::server::block::trip::{self, Asked};
-use crate::server::block::{Bench, Block, Watch, Words, are_as_they_were, reply_of};
 use crate::server::commands::cluster::parse_level;
-use crate::server::commands::transactions::{is_run_within, may_be_queued, words_of};
-use crate::server::commands::{Command, Failure, Flag, Run, command_of};
-use crate::server::replies::Gather;
+use crate::server::commands::transactions::{is_run_within, may_be_queued};
 
 /// Requests of a block that runs in steps, each begun when the one before it is answered.
 pub(super) struct Steps {

@@ -8,92 +8,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::User;
-use crate::server::commands::{Failure, text};
+use crate::core::acl::User;
+use crate::core::acl::denied::{Denied, Reason};
+use crate::core::commands::failure::Failure;
+use crate::core::commands::text;
 
 /// Number of refusals that are kept.
 const REFUSAL_COUNT_MAX: usize = 128;
-
-/// Number of bytes of a command or key that are kept.
-const OBJECT_BYTES_MAX: usize = 64;
 
 /// Time between two lines of the log about one user and reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stands for all names of users that do not exist: they may be passwords that were typed in the wrong place.
 const UNKNOWN_USER: &str = "(unknown)";
-
-/// What a user has no right to, or a login that failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reason {
-    Login,
-    Command,
-    Key,
-}
-
-impl Reason {
-    pub(crate) const ALL: [Self; 3] = [Self::Login, Self::Command, Self::Key];
-
-    /// Redis' name for it.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Login => "auth",
-            Self::Command => "command",
-            Self::Key => "key",
-        }
-    }
-}
-
-/// The reason why a user may not send a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Denied {
-    pub(crate) reason: Reason,
-    /// The command or the key, shortened.
-    pub(crate) object: String,
-}
-
-impl Denied {
-    pub(crate) fn new(reason: Reason, object: &[u8]) -> Self {
-        let mut shown = text(&object[..object.len().min(OBJECT_BYTES_MAX)]);
-        if object.len() > OBJECT_BYTES_MAX {
-            shown.push_str("...");
-        }
-        Self { reason, object: shown }
-    }
-
-    /// A login with an unknown name or a wrong password.
-    pub(crate) fn login() -> Self {
-        Self::new(Reason::Login, b"auth")
-    }
-
-    /// Redis' error for it.
-    pub(crate) fn failure(&self, user: &User) -> Failure {
-        Failure::text(format!("NOPERM {}", self.sentence(user)))
-    }
-
-    /// The error without its code.
-    pub(crate) fn sentence(&self, user: &User) -> String {
-        match self.reason {
-            Reason::Key => "No permissions to access a key".to_owned(),
-            _ => format!(
-                "User {} has no permissions to run the '{}' command",
-                user.name, self.object
-            ),
-        }
-    }
-
-    /// Redis' error for a request that was allowed when it was queued.
-    pub(crate) fn failure_at_exec(&self) -> Failure {
-        let reason = match self.reason {
-            Reason::Key => "no permission to touch the specified keys",
-            _ => "no permission to execute the command or subcommand",
-        };
-        Failure::text(format!(
-            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
-             command is no longer allowed for the following reason: {reason}"
-        ))
-    }
-}
 
 /// An entry of `ACL LOG`. Repeated refusals are counted in the existing entry.
 #[derive(Clone, Debug)]
@@ -220,6 +147,7 @@ impl Known {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::acl::denied::OBJECT_BYTES_MAX;
 
     #[test]
     fn refusals_are_counted_and_bounded() {

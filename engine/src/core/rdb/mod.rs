@@ -1,0 +1,643 @@
+//! Redis' and Valkey's format for files and for `DUMP`. Strings are read with their expiries; keys of other types are
+//! skipped, and reported by type.
+//!
+//! ```text
+//!   REDIS0011 | items, each after a byte that says what it is | 255 | CRC-64 of all before, 8 bytes; 0: none
+//!   VALKEY080
+//! ```
+//!
+//! Written after `rdb.h` and `rdb.c` of Redis 7.2 and the files that it makes. Redis' versions up to 13 (Redis 8) differ
+//! only in types and opcodes that are skipped here, too. Valkey 9 counts from 80, and gives type 22 and opcode 243
+//! meanings of its own. LZF is that of libLZF.
+
+mod commands;
+mod writer;
+
+use std::fmt;
+use std::io::{self, BufRead, ErrorKind, Read};
+
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
+
+use self::writer::write_string;
+
+pub use self::commands::Commands;
+pub use self::writer::Writer;
+
+/// The version in the output of `DUMP`: Redis from 5.0 on accepts it, and all versions of Valkey.
+const DUMP_VERSION: u16 = 9;
+/// The latest supported versions of Redis and of Valkey. Valkey counted like Redis before.
+const REDIS_VERSION_MAX: u16 = 13;
+const VALKEY_VERSION: u16 = 80;
+/// Files of earlier versions have no checksum.
+const CHECKSUM_VERSION_MIN: u16 = 5;
+/// Longest string in Redis, in bytes.
+const STRING_BYTES_MAX: u64 = 512 << 20;
+const TYPE_STRING: u8 = 0;
+
+static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+
+/// Whose types and opcodes a file or payload has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Dialect {
+    Redis,
+    Valkey,
+}
+
+impl Dialect {
+    /// The dialect of a payload of `DUMP`, which only tells its version.
+    fn of(version: u16) -> Option<Self> {
+        match version {
+            0..=REDIS_VERSION_MAX => Some(Self::Redis),
+            VALKEY_VERSION => Some(Self::Valkey),
+            _ => None,
+        }
+    }
+}
+
+/// A key of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The number of its database.
+    pub database: u64,
+    /// The key.
+    pub key: Vec<u8>,
+    /// Its value.
+    pub value: Value,
+    /// When it expires, in milliseconds since 1970.
+    pub expires_at: Option<u64>,
+}
+
+/// The value of a key in a file of Redis. Only strings are read; for other values the type is
+/// reported.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Value {
+    /// A string.
+    String(Vec<u8>),
+    /// A value of another type, by its name: `list`, `set`, `hash`, ...
+    Other(&'static str),
+}
+
+fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, what.into())
+}
+
+/// The keys of a file, one after the other. After an error the iterator ends. A wrong checksum is an error behind the
+/// last key: read a file to its end before its keys are used.
+#[derive(Debug)]
+pub struct Entries<R> {
+    input: Counting<R>,
+    version: u16,
+    database: u64,
+    libraries: Vec<String>,
+    is_over: bool,
+}
+
+impl<R: BufRead> Entries<R> {
+    /// Reads the header of a file.
+    ///
+    /// # Errors
+    ///
+    /// When it is not a file of Redis or Valkey, or has an unknown version; and any error of `input`.
+    pub fn new(input: R) -> io::Result<Self> {
+        let mut input = Counting::new(input, Dialect::Redis);
+        let head: [u8; 9] = input.array()?;
+        let digits = match &head {
+            [b'R', b'E', b'D', b'I', b'S', digits @ ..] => &digits[..],
+            [b'V', b'A', b'L', b'K', b'E', b'Y', digits @ ..] => &digits[..],
+            _ => return Err(invalid("this is no file of Redis or Valkey (dump.rdb)")),
+        };
+        let version = std::str::from_utf8(digits).ok().and_then(|it| it.parse::<u16>().ok());
+        let version = version.ok_or_else(|| invalid("its version is no number"))?;
+        let dialect = if digits.len() == 4 { Dialect::Redis } else { Dialect::Valkey };
+        if Dialect::of(version) != Some(dialect) {
+            return Err(invalid(format!(
+                "version {version} is not known: up to {REDIS_VERSION_MAX} of Redis are, and {VALKEY_VERSION} of Valkey"
+            )));
+        }
+        input.dialect = dialect;
+        Ok(Self { input, version, database: 0, libraries: Vec::new(), is_over: false })
+    }
+
+    /// The names of the libraries of functions that were skipped so far.
+    #[must_use]
+    pub fn libraries(&self) -> &[String] {
+        &self.libraries
+    }
+
+    /// What follows the file. An append-only file may begin with one, and go on with [`Commands`].
+    #[must_use]
+    pub fn into_rest(self) -> R {
+        self.input.input
+    }
+
+    /// Reads and compares the checksum.
+    fn check(&mut self) -> io::Result<()> {
+        if self.version < CHECKSUM_VERSION_MIN {
+            return Ok(());
+        }
+        let expected = self.input.checksum.clone().finalize();
+        let found = u64::from_le_bytes(self.input.array()?);
+        // Zero stands for no checksum (`rdbchecksum no`).
+        if found == 0 || found == expected { Ok(()) } else { Err(invalid("the checksum is wrong")) }
+    }
+
+    /// The next key; `None` at the end.
+    fn read(&mut self) -> io::Result<Option<Entry>> {
+        let mut expires_at = None;
+        loop {
+            match self.input.byte()? {
+                // Auxiliary fields.
+                0xfa => self.input.skip_strings(2)?,
+                0xf5 => {
+                    let source = self.input.string()?;
+                    self.libraries.push(library_name(&source));
+                }
+                0xfe => self.database = self.input.len()?,
+                0xfb => self.input.skip_lens(2)?,
+                0xf4 => self.input.skip_lens(3)?,
+                0xfd => {
+                    expires_at = Some(u64::from(u32::from_le_bytes(self.input.array()?)) * 1_000);
+                }
+                0xfc => expires_at = Some(u64::from_le_bytes(self.input.array()?)),
+                0xf8 => self.input.skip_lens(1)?,
+                0xf9 => self.input.skip::<1>()?,
+                0xf7 => {
+                    // The module, then the time at which its data is to be read.
+                    self.input.skip_lens(3)?;
+                    self.input.skip_module()?;
+                }
+                0xf3 => self.input.skip_opcode_243()?,
+                0xff => {
+                    self.check()?;
+                    return Ok(None);
+                }
+                kind => {
+                    let (database, key) = (self.database, self.input.string()?);
+                    let value = self.input.value(kind)?;
+                    return Ok(Some(Entry { database, key, value, expires_at }));
+                }
+            }
+        }
+    }
+}
+
+impl<R: BufRead> Iterator for Entries<R> {
+    type Item = io::Result<Entry>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.is_over {
+            return None;
+        }
+        let read = self.read().map_err(|error| {
+            let at = self.input.at;
+            let what = match error.kind() {
+                ErrorKind::UnexpectedEof => "the file ends within an entry".to_owned(),
+                _ => error.to_string(),
+            };
+            io::Error::new(error.kind(), format!("at byte {at}: {what}"))
+        });
+        self.is_over = !matches!(read, Ok(Some(_)));
+        read.transpose()
+    }
+}
+
+/// The name of a library of functions, from the first line of its source: `#!lua name=NAME`.
+fn library_name(source: &[u8]) -> String {
+    let first = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let text = String::from_utf8_lossy(&first[..first.len().min(256)]).into_owned();
+    let name = text.split_whitespace().find_map(|word| word.strip_prefix("name="));
+    name.unwrap_or("?").to_owned()
+}
+
+/// An input that counts the bytes read, and computes their checksum.
+struct Counting<R> {
+    input: R,
+    dialect: Dialect,
+    at: u64,
+    checksum: Digest<'static, u64, Table<16>>,
+    string_bytes_max: u64,
+}
+
+impl<R> fmt::Debug for Counting<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Counting").field("at", &self.at).finish_non_exhaustive()
+    }
+}
+
+impl<R: BufRead> Counting<R> {
+    fn new(input: R, dialect: Dialect) -> Self {
+        let checksum = CHECKSUM.digest();
+        Self { input, dialect, at: 0, checksum, string_bytes_max: STRING_BYTES_MAX }
+    }
+
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        self.checksum.update(&bytes);
+        self.at += N as u64;
+        Ok(bytes)
+    }
+
+    fn check_len(&self, len: u64) -> io::Result<()> {
+        let is_short = len <= self.string_bytes_max;
+        let too_long =
+            || io::Error::new(ErrorKind::FileTooLarge, format!("a string of {len} bytes"));
+        is_short.then_some(()).ok_or_else(too_long)
+    }
+
+    fn byte(&mut self) -> io::Result<u8> {
+        Ok(self.array::<1>()?[0])
+    }
+
+    /// Reads `len` bytes. A length beyond the end of the input costs no memory.
+    fn bytes(&mut self, len: u64) -> io::Result<Vec<u8>> {
+        self.check_len(len)?;
+        let mut bytes = Vec::new();
+        (&mut self.input).take(len).read_to_end(&mut bytes)?;
+        self.checksum.update(&bytes);
+        self.at += bytes.len() as u64;
+        if bytes.len() as u64 == len { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// A length, or the number of a special encoding.
+    fn prefix(&mut self) -> io::Result<Prefix> {
+        let first = self.byte()?;
+        let low = u64::from(first & 0x3f);
+        Ok(match (first >> 6, first) {
+            (0, _) => Prefix::Len(low),
+            (1, _) => Prefix::Len(low << 8 | u64::from(self.byte()?)),
+            (_, 0x80) => Prefix::Len(u64::from(u32::from_be_bytes(self.array()?))),
+            (_, 0x81) => Prefix::Len(u64::from_be_bytes(self.array()?)),
+            (3, _) => Prefix::Encoding(first & 0x3f),
+            _ => return Err(invalid(format!("a length that begins with {first:#x}"))),
+        })
+    }
+
+    fn len(&mut self) -> io::Result<u64> {
+        match self.prefix()? {
+            Prefix::Len(len) => Ok(len),
+            Prefix::Encoding(_) => Err(invalid("a string where a number is expected")),
+        }
+    }
+
+    fn string(&mut self) -> io::Result<Vec<u8>> {
+        match self.prefix()? {
+            Prefix::Len(len) => self.bytes(len),
+            Prefix::Encoding(0) => Ok(i8::from_le_bytes(self.array()?).to_string().into_bytes()),
+            Prefix::Encoding(1) => Ok(i16::from_le_bytes(self.array()?).to_string().into_bytes()),
+            Prefix::Encoding(2) => Ok(i32::from_le_bytes(self.array()?).to_string().into_bytes()),
+            Prefix::Encoding(3) => {
+                let (packed_len, len) = (self.len()?, self.len()?);
+                self.check_len(len)?;
+                let packed = self.bytes(packed_len)?;
+                unpack(&packed, len).ok_or_else(|| invalid("a string that cannot be unpacked"))
+            }
+            Prefix::Encoding(other) => Err(invalid(format!("a string of encoding {other}"))),
+        }
+    }
+
+    fn skip_strings(&mut self, count: u64) -> io::Result<()> {
+        (0..count).try_for_each(|_| self.string().map(drop))
+    }
+
+    fn skip_lens(&mut self, count: u64) -> io::Result<()> {
+        (0..count).try_for_each(|_| self.len().map(|_| ()))
+    }
+
+    /// Skips `N` bytes.
+    fn skip<const N: usize>(&mut self) -> io::Result<()> {
+        self.array::<N>().map(drop)
+    }
+
+    fn value(&mut self, kind: u8) -> io::Result<Value> {
+        let name = match kind {
+            TYPE_STRING => return self.string().map(Value::String),
+            1 | 10 | 14 | 18 => "list",
+            2 | 11 | 20 => "set",
+            3 | 5 | 12 | 17 => "sorted set",
+            4 | 9 | 13 | 16 | 22 | 23 | 24 | 25 => "hash",
+            15 | 19 | 21 => "stream",
+            7 => "value of a module",
+            _ => return Err(invalid(format!("a value of type {kind}"))),
+        };
+        match kind {
+            1 | 2 | 14 => {
+                let count = self.len()?;
+                self.skip_strings(count)?;
+            }
+            4 => {
+                let count = self.len()?;
+                self.skip_strings(count.saturating_mul(2))?;
+            }
+            3 | 5 => {
+                for _ in 0..self.len()? {
+                    self.string()?;
+                    if kind == 5 { self.skip::<8>()? } else { self.skip_score()? }
+                }
+            }
+            18 => {
+                for _ in 0..self.len()? {
+                    self.len()?;
+                    self.string()?;
+                }
+            }
+            7 => {
+                self.len()?;
+                self.skip_module()?;
+            }
+            22 if self.dialect == Dialect::Valkey => {
+                // Each field with its value, and when it expires.
+                for _ in 0..self.len()? {
+                    self.skip_strings(2)?;
+                    self.skip::<8>()?;
+                }
+            }
+            22 | 24 => {
+                if kind == 24 {
+                    self.skip::<8>()?;
+                }
+                for _ in 0..self.len()? {
+                    self.len()?;
+                    self.skip_strings(2)?;
+                }
+            }
+            23 | 25 => {
+                if kind == 25 {
+                    self.skip::<8>()?;
+                }
+                self.string()?;
+            }
+            15 | 19 | 21 => self.skip_stream(kind)?,
+            // All in one string.
+            _ => self.skip_strings(1)?,
+        }
+        Ok(Value::Other(name))
+    }
+
+    /// Metadata of modules for the next key; in Valkey, slots that were on their way into the node.
+    fn skip_opcode_243(&mut self) -> io::Result<()> {
+        if self.dialect == Dialect::Valkey {
+            self.skip_strings(1)?;
+            let range_count = self.len()?;
+            return self.skip_lens(range_count.saturating_mul(2));
+        }
+        for _ in 0..self.len()? {
+            self.skip::<4>()?;
+            self.skip_module()?;
+        }
+        Ok(())
+    }
+
+    /// A score as text, or one of three codes without text.
+    fn skip_score(&mut self) -> io::Result<()> {
+        match self.byte()? {
+            253..=255 => Ok(()),
+            len => self.bytes(u64::from(len)).map(drop),
+        }
+    }
+
+    fn skip_module(&mut self) -> io::Result<()> {
+        loop {
+            match self.len()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip_lens(1)?,
+                3 => self.skip::<4>()?,
+                4 => self.skip::<8>()?,
+                5 => self.skip_strings(1)?,
+                other => return Err(invalid(format!("a module's value of type {other}"))),
+            }
+        }
+    }
+
+    fn skip_stream(&mut self, kind: u8) -> io::Result<()> {
+        let list_count = self.len()?;
+        self.skip_strings(list_count.saturating_mul(2))?;
+        // Its length and last entry; then the first entry, the last deleted one and the number of added
+        // ones.
+        self.skip_lens(if kind == 15 { 3 } else { 8 })?;
+        for _ in 0..self.len()? {
+            self.string()?;
+            self.skip_lens(if kind == 15 { 2 } else { 3 })?;
+            for _ in 0..self.len()? {
+                self.skip::<24>()?;
+                self.len()?;
+            }
+            for _ in 0..self.len()? {
+                self.string()?;
+                if kind == 21 {
+                    self.skip::<16>()?;
+                } else {
+                    self.skip::<8>()?;
+                }
+                for _ in 0..self.len()? {
+                    self.skip::<16>()?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+enum Prefix {
+    Len(u64),
+    Encoding(u8),
+}
+
+/// Unpacks LZF: runs of bytes, and copies of earlier output. `None` if the data is invalid, or its length is not
+/// `len`.
+fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    while let Some((control, rest)) = packed.split_first() {
+        let control = usize::from(*control);
+        if control < 32 {
+            let (run, rest) = rest.split_at_checked(control + 1)?;
+            out.extend_from_slice(run);
+            packed = rest;
+        } else {
+            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
+            let (low, rest) = rest.split_first()?;
+            let count = (control >> 5) + usize::from(*more) + 2;
+            let back = ((control & 0x1f) << 8) + usize::from(*low) + 1;
+            let from = out.len().checked_sub(back)?;
+            if count <= back {
+                out.extend_from_within(from..from + count);
+            } else {
+                // It copies bytes that it has just written.
+                (from..from + count).for_each(|at| out.push(out[at]));
+            }
+            packed = rest;
+        }
+        if out.len() as u64 > len {
+            return None;
+        }
+    }
+    (out.len() as u64 == len).then_some(out)
+}
+
+/// Encodes a string like `DUMP`.
+#[must_use]
+pub fn dump(value: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(value.len() + 32);
+    out.push(TYPE_STRING);
+    write_string(&mut out, value);
+    out.extend(DUMP_VERSION.to_le_bytes());
+    out.extend(CHECKSUM.checksum(&out).to_le_bytes());
+    out
+}
+
+/// The reason why a payload cannot be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotRestored {
+    /// Its version is unknown, or its checksum is wrong.
+    Damaged,
+    /// The checksum is correct, but the bytes are not a valid value.
+    Malformed,
+    /// The string is longer than allowed.
+    TooLong,
+    /// A value of an unsupported type, by its name: `list`, `set`, `hash`, ...
+    Other(&'static str),
+}
+
+/// The string in a payload of `DUMP`, which may have `bytes_max` bytes.
+///
+/// # Errors
+///
+/// When the payload has no valid string.
+pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Vec<u8>, NotRestored> {
+    let Some((body, checksum)) = payload.split_last_chunk::<8>() else {
+        return Err(NotRestored::Damaged);
+    };
+    let Some((mut value, version)) = body.split_last_chunk::<2>() else {
+        return Err(NotRestored::Damaged);
+    };
+    let Some(dialect) = Dialect::of(u16::from_le_bytes(*version)) else {
+        return Err(NotRestored::Damaged);
+    };
+    if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
+        return Err(NotRestored::Damaged);
+    }
+    let mut input = Counting::new(&mut value, dialect);
+    input.string_bytes_max = bytes_max as u64;
+    let read = input.byte().and_then(|kind| input.value(kind));
+    let refused = |error: io::Error| match error.kind() {
+        ErrorKind::FileTooLarge => NotRestored::TooLong,
+        _ => NotRestored::Malformed,
+    };
+    match read.map_err(refused)? {
+        Value::String(found) if value.is_empty() => Ok(found),
+        Value::String(_) => Err(NotRestored::Malformed),
+        Value::Other(name) => Err(NotRestored::Other(name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The output of Redis 7.0.15 for `DUMP` after `SET key hello`.
+    const HELLO: &[u8] = b"\x00\x05hello\x0a\x00";
+
+    #[test]
+    fn a_string_is_told_as_redis_tells_it() {
+        let mut theirs = HELLO.to_vec();
+        theirs.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
+        assert_eq!(restore(&theirs, 9), Ok(b"hello".to_vec()));
+        assert_eq!(restore(&theirs, 4), Err(NotRestored::TooLong));
+        assert_eq!(dump(b"hello")[..7], theirs[..7]);
+        theirs[3] ^= 1;
+        assert_eq!(restore(&theirs, 9), Err(NotRestored::Damaged));
+        assert_eq!(restore(b"short", 9), Err(NotRestored::Damaged));
+    }
+
+    /// Valkey 9 counts its versions from 80, and writes strings as before.
+    #[test]
+    fn payload_of_valkey_9_is_restored() {
+        let sealed = |version: u16| {
+            let mut payload = b"\x00\x05hello".to_vec();
+            payload.extend(version.to_le_bytes());
+            payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
+            payload
+        };
+        assert_eq!(restore(&sealed(80), 9), Ok(b"hello".to_vec()));
+        assert_eq!(restore(&sealed(79), 9), Err(NotRestored::Damaged));
+    }
+
+    /// The items of a file of this kind: `VALKEY080`, then everything up to the checksum.
+    fn file(head: &[u8], items: &[u8]) -> Vec<u8> {
+        let mut file = [head, items, &[0xff]].concat();
+        file.extend(CHECKSUM.checksum(&file).to_le_bytes());
+        file
+    }
+
+    fn keys(file: &[u8]) -> Result<Vec<String>, String> {
+        let entries = Entries::new(file).map_err(|error| error.to_string())?;
+        let key = |entry: io::Result<Entry>| {
+            entry.map_err(|error| error.to_string()).map(|it| {
+                format!("{} {:?}", it.key.escape_ascii(), matches!(it.value, Value::String(_)))
+            })
+        };
+        entries.map(key).collect()
+    }
+
+    /// Type 22 and opcode 243 are laid out in two ways.
+    #[test]
+    fn each_dialect_has_its_own_types() {
+        let string = b"\x00\x01k\x01v";
+        let valkey =
+            [&b"\xf3\x01j\x01\x05\x06"[..], b"\x16\x01h\x01\x01f\x01v", &[0xff; 8], string]
+                .concat();
+        let redis =
+            [&b"\xf3\x01spec\x02\x05\x00"[..], b"\x16\x01h\x01\x07\x01f\x01v", string].concat();
+        let expected = Ok(vec!["h false".to_owned(), "k true".to_owned()]);
+        assert_eq!(keys(&file(b"VALKEY080", &valkey)), expected);
+        assert_eq!(keys(&file(b"REDIS0013", &redis)), expected);
+        for head in [b"VALKEY081", b"VALKEY011", b"REDIS0080", b"REDIS00x1", b"SOMETHING"] {
+            assert!(keys(&file(head, string)).is_err());
+        }
+    }
+
+    #[test]
+    fn wrong_checksum_is_found_behind_the_last_key() {
+        let mut sound = file(b"REDIS0011", b"\xf5\x0f#!lua name=lib\n\x00\x01k\x05value");
+        let mut entries = Entries::new(&sound[..]).unwrap();
+        assert_eq!(entries.by_ref().filter_map(Result::ok).count(), 1);
+        assert_eq!(entries.libraries(), ["lib"]);
+        assert!(entries.into_rest().is_empty());
+        let short = keys(&sound[..sound.len() - 8]);
+        assert!(short.is_err_and(|it| it.contains("the file ends")));
+        let at = sound.windows(5).position(|it| it == b"value").unwrap();
+        sound[at] ^= 1;
+        assert!(keys(&sound).is_err_and(|it| it.contains("the checksum is wrong")));
+        // `rdbchecksum no`
+        let len = sound.len();
+        sound[len - 8..].fill(0);
+        assert_eq!(keys(&sound), Ok(vec!["k true".to_owned()]));
+    }
+
+    #[test]
+    fn runs_and_copies_are_unpacked() {
+        // A byte, then a copy of it eight times as long.
+        assert_eq!(unpack(&[0, b'a', 0xc0, 0], 9).as_deref(), Some(&b"aaaaaaaaa"[..]));
+        assert_eq!(unpack(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).as_deref(), Some(&b"abababc"[..]));
+        for damaged in [&[5, b'a'][..], &[0x20, 0], &[0, b'a', 0xe0], &[0, b'a', 0xc0, 9]] {
+            assert_eq!(unpack(damaged, 9), None, "{damaged:?}");
+        }
+        assert_eq!(unpack(&[0, b'a', 0xe0, 255, 0], 3), None, "longer than it says");
+    }
+
+    proptest! {
+        #[test]
+        fn whatever_is_dumped_is_restored(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
+            prop_assert_eq!(restore(&dump(&value), 20_000), Ok(value));
+        }
+
+        #[test]
+        fn whatever_is_read_ends(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
+            let file = [&b"REDIS0011"[..], &bytes].concat();
+            let count = Entries::new(&file[..]).unwrap().count();
+            prop_assert!(count <= bytes.len() + 1);
+        }
+    }
+}

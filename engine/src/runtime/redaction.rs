@@ -1,0 +1,56 @@
+//! Requests as logs show them: without passwords, scripts and values.
+
+use crate::core::commands::Flag;
+use crate::core::commands::table::command_of;
+
+/// Stands for an argument that logs do not show.
+const REDACTED: &[u8] = b"(redacted)";
+
+/// The words of a request as logs show them: without passwords, scripts, and values.
+pub(crate) fn shown_words<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
+    let Some(command) = command else { return words[..words.len().min(1)].to_vec() };
+    let is_secret = command.has(Flag::Secret);
+    if !is_secret && (command.has(Flag::ReadOnly) || command.keys.first == 0) {
+        return words.to_vec();
+    }
+    let places = command.name_and_key_places(words);
+    let mut shown = vec![REDACTED; words.len()];
+    places.into_iter().for_each(|place| shown[place] = words[place]);
+    shown
+}
+
+/// The name and the keys of a request whose words logs show.
+pub(crate) fn name_and_keys<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
+    let places = command.map_or_else(|| vec![0], |command| command.name_and_key_places(words));
+    places.into_iter().filter_map(|place| words.get(place).copied()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::commands::text;
+
+    #[test]
+    fn shown_words_have_no_secrets() {
+        for (request, expected, short) in [
+            ("GET k", "GET k", "GET k"),
+            ("GETRANGE k 0 9", "GETRANGE k 0 9", "GETRANGE k"),
+            ("SET k s EX 9", "SET k (redacted) (redacted) (redacted)", "SET k"),
+            ("MSET a s b s", "MSET a (redacted) b (redacted)", "MSET a b"),
+            ("EVAL s 1 k s", "EVAL (redacted) 1 k (redacted)", "EVAL 1 k"),
+            ("auth s", "auth (redacted)", "auth"),
+            ("HELLO 3 AUTH u s", "HELLO (redacted) (redacted) (redacted) (redacted)", "HELLO"),
+            ("ACL SETUSER u >s", "ACL SETUSER (redacted) (redacted)", "ACL SETUSER"),
+            ("CONFIG SET requirepass s", "CONFIG SET (redacted) (redacted)", "CONFIG SET"),
+            ("SCAN 0 COUNT 9", "SCAN 0 COUNT 9", "SCAN"),
+            ("secret s", "secret", "secret"),
+        ] {
+            let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+            let joined = |words: Vec<&[u8]>| text(&words.join(&b' '));
+            assert_eq!(joined(shown_words(&words)), expected);
+            assert_eq!(joined(name_and_keys(&words)), short);
+        }
+    }
+}
