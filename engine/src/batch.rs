@@ -19,7 +19,7 @@ use crate::core::wait::Holds;
 use crate::handle::Handle;
 use crate::patience;
 use crate::runtime::mailbox::Message;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 
 enum Operation {
     Get,
@@ -165,7 +165,7 @@ impl Batch {
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
             let (answer, receiver) = oneshot::async_channel();
             let level = self.handle.level();
-            let work = move |core: &mut Core| run_items(core, items, level, answer);
+            let work = move |core: &mut Runtime| run_items(core, items, level, answer);
             let call = Message::Items(Box::new(work));
             match self.handle.post(core, call).await {
                 Ok(()) => answers.push((indexes, receiver)),
@@ -325,7 +325,7 @@ impl Job for Late {
 
 /// Runs the items of one core. Items that have to wait become jobs of their own.
 fn run_items(
-    core: &mut Core,
+    core: &mut Runtime,
     items: Vec<Item>,
     level: Level,
     answer: oneshot::Sender<Vec<ItemResult>>,

@@ -21,7 +21,7 @@ use crate::core::job::{About, Access, Answer, Copies, Tokens, once, repeatable, 
 use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::core::shards::Shards;
 use crate::node::Node;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::claims::Claims;
 use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
@@ -378,7 +378,8 @@ impl Handle {
         // What a block has read before the flush is not written behind it.
         let mut claims = Claims::new(&self.node);
         for core in 0..self.node.layout.core_count {
-            let claimed = self.on_core(core, move |core: &mut Core| core.claim_all(home)).await?;
+            let claimed =
+                self.on_core(core, move |core: &mut Runtime| core.claim_all(home)).await?;
             claims.merge(claimed.held().await?);
         }
         let cleared = self.clear_claimed().await;
@@ -538,7 +539,7 @@ impl Handle {
     pub(crate) async fn on_core<T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnOnce(&mut Core) -> T + Send + 'static,
+        work: impl FnOnce(&mut Runtime) -> T + Send + 'static,
     ) -> Result<T, Error> {
         self.start_on_core(core, work).await?.await.map_err(|_| Error::Interrupted)
     }
@@ -547,10 +548,10 @@ impl Handle {
     async fn start_on_core<T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnOnce(&mut Core) -> T + Send + 'static,
+        work: impl FnOnce(&mut Runtime) -> T + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<T>, Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let call = move |core: &mut Core| {
+        let call = move |core: &mut Runtime| {
             // The receiver may have been dropped.
             let _ = sender.send(work(core));
         };
@@ -581,7 +582,7 @@ impl Handle {
     /// Runs `work` on all cores at the same time.
     pub(crate) async fn on_all_cores<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Core) -> T + Clone + Send + 'static,
+        work: impl FnOnce(&mut Runtime) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let core_count = self.node.layout.core_count;
         let mut answers = Vec::with_capacity(core_count);

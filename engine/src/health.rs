@@ -17,7 +17,7 @@ use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
 use crate::runtime::tasks::pause;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 use crate::server::commands::latency::taken;
 
 /// Interval between two checks whether the engine is ready.
@@ -221,7 +221,7 @@ impl Handle {
     /// [`Error::Closed`], and [`Error::CoreStopped`] when a core stops meanwhile.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
-        let tell = move |core: &mut Core| {
+        let tell = move |core: &mut Runtime| {
             core.world.machine.iter_mut().for_each(|machine| machine.set_draining(is_draining));
         };
         self.on_all_cores(tell).await?;
@@ -324,7 +324,7 @@ struct CoreHealth {
     stuck: Option<String>,
 }
 
-fn look(core: &mut Core) -> CoreHealth {
+fn look(core: &mut Runtime) -> CoreHealth {
     let now = core.world.time();
     let World { id, shards, machine, parking, now: turn_at, .. } = &mut core.world;
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);

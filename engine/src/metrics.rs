@@ -15,7 +15,7 @@ use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::latencies::{Sizes, Taken};
 use crate::runtime::waits::Waits;
-use crate::runtime::{Core, Snapshot};
+use crate::runtime::{Runtime, Snapshot};
 
 /// The sums over all cores.
 pub(crate) struct Totals {
@@ -27,7 +27,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(|core: &mut Core| core.snapshot()).await?;
+        let cores = handle.on_all_cores(|core: &mut Runtime| core.snapshot()).await?;
         let mut all = Snapshot::default();
         for core in &cores {
             all.counters.add(&core.counters);

@@ -53,7 +53,7 @@ use crate::runtime::slowlog::Slowlog;
 use crate::runtime::tasks::{Tasks, Urgency, start_heartbeat};
 use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
-use crate::runtime::{Core, Counters, World, pump, wall_time};
+use crate::runtime::{Counters, Runtime, World, pump, wall_time};
 use crate::server::Server;
 use crate::server::secure::Door;
 use crate::server::session::ParsedRequests;
@@ -475,7 +475,7 @@ impl Seat {
 }
 
 /// Starts the tasks of the embedding service on a core.
-fn start_services(core: &Core, node: &Arc<Node>, services: &[Service]) {
+fn start_services(core: &Runtime, node: &Arc<Node>, services: &[Service]) {
     for service in services {
         let task = service(Local::new(Handle::of_command(node), core.world.tenant()));
         let id = core.world.id;
@@ -489,7 +489,7 @@ fn start_services(core: &Core, node: &Arc<Node>, services: &[Service]) {
 
 /// Runs a core to its end, and reports how it ended.
 async fn seat_core(
-    mut core: Core,
+    mut core: Runtime,
     (mailbox, host): (Mailbox, Option<Rc<Host>>),
     node: Arc<Node>,
     services: Arc<[Service]>,
@@ -543,7 +543,7 @@ fn build_core(
     listeners: Vec<OwnedFd>,
     registry: &Registry,
     data: Option<&Data>,
-) -> Result<Core, OpenError> {
+) -> Result<Runtime, OpenError> {
     let mut ring = DataRing::new(&RING, Arc::clone(node.ports[id].bell()))?;
     assert_eq!(listeners.len(), node.entrances.len(), "a listener's number is its entrance's");
     listeners.into_iter().for_each(|listener| ring.listen(listener));
@@ -599,7 +599,7 @@ fn build_core(
         now,
         batch: ParsedRequests::new(),
     };
-    Ok(Core { world, server: Server::new(ring, unread) })
+    Ok(Runtime { world, server: Server::new(ring, unread) })
 }
 
 fn open_shard(

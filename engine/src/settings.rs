@@ -7,7 +7,7 @@ use futures_lite::future::block_on;
 use crate::config::{Config, OPTIONS};
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::{Durability, Engine, Eviction};
 
 const CHANGEABLE: [&str; 16] = [
@@ -74,7 +74,7 @@ impl Handle {
             let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
             log.clone_from(&trial.log);
         }
-        let apply = move |core: &mut Core| apply(core, &changes);
+        let apply = move |core: &mut Runtime| apply(core, &changes);
         self.on_all_cores(apply).await?;
         Ok(())
     }
@@ -165,7 +165,7 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
     })
 }
 
-fn apply(core: &mut Core, changes: &NewValues) {
+fn apply(core: &mut Runtime, changes: &NewValues) {
     let settings = &mut core.world.settings;
     for (name, value) in changes {
         settings.set(name, value).expect("the value was tried before");

@@ -44,7 +44,7 @@ use crate::core::shards::Shards;
 use crate::data::Data;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::{Core, wall_time};
+use crate::runtime::{Runtime, wall_time};
 
 /// Longest wait for the wall clock: it passes the cut within a millisecond, unless it was set back.
 const WALL_LIMIT: Duration = Duration::from_millis(20);
@@ -380,7 +380,7 @@ impl Leader {
         while wall_time() <= past && waited_from.elapsed() < limit {
             std::thread::sleep(Duration::from_micros(200));
         }
-        let pass = move |core: &mut Core| {
+        let pass = move |core: &mut Runtime| {
             core.world.shards.iter_mut().for_each(|shard| shard.pass(cut));
             if let Some(machine) = &mut core.world.machine {
                 machine.pass(cut);

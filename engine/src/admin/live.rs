@@ -9,7 +9,7 @@ use super::history::{History, Sample};
 use super::overview::Overview;
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::redaction::name_and_keys;
 use crate::runtime::slowlog::{LogKind, SlowEntry};
 use crate::server::commands::key_reports::{big_keys, hot_keys};
@@ -68,7 +68,7 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let slow = |core: &mut Core| {
+    let slow = |core: &mut Runtime| {
         let entries = core.world.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
@@ -86,7 +86,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
-    let config = |core: &mut Core| core.world.settings.to_string();
+    let config = |core: &mut Runtime| core.world.settings.to_string();
     Ok(Event {
         overview,
         samples,

@@ -8,7 +8,7 @@ use crate::core::error::Error;
 use crate::events::Event;
 use crate::handle::Handle;
 use crate::metrics::Totals;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Overview {
@@ -76,7 +76,7 @@ impl Overview {
         let health = handle.health().await?;
         let status = Status::collect(handle).await?;
         let totals = Totals::collect(handle).await?;
-        let memory_limit = |core: &mut Core| core.world.settings.max_memory;
+        let memory_limit = |core: &mut Runtime| core.world.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
         let together = match handle.is_replicated() {
             true => Some(Together::collect(handle, &status).await?),

@@ -25,7 +25,7 @@ use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::Urgency;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 use crate::walk::{ordered, step_own};
 
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -83,7 +83,7 @@ impl Handle {
         let Some(member) = told.topology.by_node(node) else { return Err(Error::Interrupted) };
         let address = member.address;
         let (sender, receiver) = oneshot::async_channel();
-        let start = move |core: &mut Core| {
+        let start = move |core: &mut Runtime| {
             core.with_control(|control, desk| {
                 if control.calls.waiting.len() >= CALL_COUNT_MAX {
                     return;
@@ -103,7 +103,7 @@ impl Handle {
 
     pub(crate) async fn clear_cluster(&self) -> Result<(), Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let start = move |core: &mut Core| {
+        let start = move |core: &mut Runtime| {
             let now = core.world.time();
             let version = core.world.machine.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
@@ -173,7 +173,7 @@ impl Control {
         let handle = Handle::of_command(desk.node);
         desk.tasks.spawn_quietly(Urgency::Background, async move {
             let answer = serve(&handle, call).await;
-            let reply = move |core: &mut Core| {
+            let reply = move |core: &mut Runtime| {
                 core.with_control(|control, desk| {
                     control.calls.served_count -= 1;
                     desk.links.push(
@@ -193,7 +193,7 @@ impl Control {
 /// Answers a call from this node's own data.
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
-        let serves = |core: &mut Core| {
+        let serves = |core: &mut Runtime| {
             core.world.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
         };
         match handle.on_all_cores(serves).await {
@@ -211,7 +211,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::Count => handle.stats().await.map(|stats| CallAnswer::Count(stats.key_count)),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-            let has_cleared = move |core: &mut Core| {
+            let has_cleared = move |core: &mut Runtime| {
                 let machine = core.world.machine.as_ref();
                 machine.is_some_and(|machine| machine.has_cleared(version))
             };
@@ -264,7 +264,7 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
     for port in &node.ports {
         let (left, is_empty, node) = (Arc::clone(&left), Arc::clone(&is_empty), Arc::clone(node));
         let latest = Arc::clone(&latest);
-        let work = move |core: &mut Core| {
+        let work = move |core: &mut Runtime| {
             use std::sync::atomic::Ordering;
             let World { machine: Some(machine), shards, .. } = &mut core.world else { return };
             let survey = machine.survey(shards);

@@ -9,7 +9,7 @@ use gridkv_cluster::topology::{Change, Refusal};
 use super::control::CONTROL_CORE;
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 /// A change of the cluster that an operator can request from any node; [`Order::Leave`] is about that node
 /// itself.
@@ -71,7 +71,7 @@ impl Handle {
             return Ok(Err("this node is in no cluster".to_owned()));
         }
         if order == Order::Repair {
-            let compare = |core: &mut Core| {
+            let compare = |core: &mut Runtime| {
                 let now = core.world.instant();
                 core.world.machine.iter_mut().for_each(|machine| machine.compare_all(now));
             };
@@ -89,8 +89,8 @@ impl Handle {
         }
         let (sender, receiver) = oneshot::async_channel();
         let accepts_loss = order.accepts_loss();
-        let start = move |core: &mut Core| {
-            let wish = if accepts_loss { Core::wish_with_loss } else { Core::wish };
+        let start = move |core: &mut Runtime| {
+            let wish = if accepts_loss { Runtime::wish_with_loss } else { Runtime::wish };
             // The receiver may have been dropped.
             wish(core, change, Box::new(move |result| drop(sender.send(result))));
         };
@@ -141,7 +141,7 @@ fn done(order: &Order, member_count: usize) -> String {
 }
 
 /// The change of the topology for an order, or the reason why it is not possible.
-fn change_of(core: &Core, order: &Order) -> Result<Change, String> {
+fn change_of(core: &Runtime, order: &Order) -> Result<Change, String> {
     let change = find_change(core, order)?;
     let state = core.world.machine.as_ref().and_then(|machine| machine.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
@@ -155,7 +155,7 @@ fn change_of(core: &Core, order: &Order) -> Result<Change, String> {
     Ok(change)
 }
 
-fn find_change(core: &Core, order: &Order) -> Result<Change, String> {
+fn find_change(core: &Runtime, order: &Order) -> Result<Change, String> {
     let control = core.world.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core does not speak for the node")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;

@@ -39,7 +39,7 @@ use super::story::news;
 use crate::core::reply_to::LinkId;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::{Tasks, Urgency};
 
@@ -397,7 +397,7 @@ impl Control {
     }
 }
 
-impl Core {
+impl Runtime {
     /// Runs `work` with the control, on the control core.
     pub(super) fn with_control<T>(
         &mut self,
@@ -460,7 +460,7 @@ impl Core {
         self.want(|tag| Input::Wish(tag, change), wisher);
     }
 
-    /// As [`Core::wish`], even if acknowledged writes are lost by the change.
+    /// As [`Runtime::wish`], even if acknowledged writes are lost by the change.
     pub(crate) fn wish_with_loss(&mut self, change: Change, wisher: Wisher) {
         self.want(|tag| Input::WishWithLoss(tag, change), wisher);
     }
@@ -500,7 +500,7 @@ impl Core {
 pub(crate) const CONTROL_CORE: usize = 0;
 
 /// Posts work to the control core. Returns `false` if its mailbox is full.
-pub(crate) fn try_post(node: &Node, work: impl FnOnce(&mut Core) + Send + 'static) -> bool {
+pub(crate) fn try_post(node: &Node, work: impl FnOnce(&mut Runtime) + Send + 'static) -> bool {
     let message = Message::Call(Box::new(work));
     // For a core that has stopped there is no point in trying again.
     !matches!(node.ports[CONTROL_CORE].try_post(message), Err(TrySendError::Full(_)))

@@ -129,7 +129,7 @@ impl Handle {
     ///
     /// [`Error::NotApplied`] before the node knows of a topology.
     pub(crate) async fn leaders(&self) -> Result<Leaders, Error> {
-        let find = |core: &mut crate::runtime::Core| {
+        let find = |core: &mut crate::runtime::Runtime| {
             let machine = core.world.machine.as_ref()?;
             Some(Leaders::new(machine.state()?, machine.heard()))
         };

@@ -11,7 +11,7 @@ use crate::core::reply_to::{Asker, Part};
 use crate::core::shard::Shard;
 use crate::core::shards::Shards;
 use crate::core::wait::Wait;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ enum Undelivered {
     Command(u64),
 }
 
-impl Core {
+impl Runtime {
     /// Handles events on links, and runs due work, until there is none left. Returns whether there was
     /// any.
     pub(crate) fn turn_cluster(&mut self) -> bool {

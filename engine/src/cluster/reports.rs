@@ -13,7 +13,7 @@ use crate::core::error::Error;
 use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::Totals;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 /// Time after which a report says nothing any more.
 const KNOWN_FOR: Duration = Duration::from_secs(30);
@@ -67,7 +67,7 @@ impl Handle {
 
     /// What this node says of itself.
     pub(crate) async fn report(&self) -> Result<Report, Error> {
-        let look = |core: &mut Core| {
+        let look = |core: &mut Runtime| {
             let shards = &core.world.shards;
             (shards.iter().any(Shard::has_failed), shards.iter().any(Shard::is_full))
         };

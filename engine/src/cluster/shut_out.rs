@@ -16,7 +16,7 @@ use super::control::{Control, Desk};
 use super::keeper;
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 /// The file in the data directory with the keys, one in each line.
 const FILE: &str = "revoked_keys";
@@ -55,7 +55,7 @@ impl Handle {
     ///
     /// When a core has stopped.
     pub(super) async fn shut_out(&self, key: PublicKey) -> Result<(), Error> {
-        self.on_all_cores(move |core: &mut Core| core.shut_out(key)).await?;
+        self.on_all_cores(move |core: &mut Runtime| core.shut_out(key)).await?;
         let directory = self.node().cluster.as_ref().map(|cluster| cluster.directory().to_owned());
         if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
             tracing::error!(%error, "a revoked key is not on disk: it is let in again after a restart");
@@ -65,7 +65,7 @@ impl Handle {
     }
 }
 
-impl Core {
+impl Runtime {
     fn shut_out(&mut self, key: PublicKey) {
         let now = self.world.instant();
         let Some(cluster) = &mut self.world.cluster else { return };

@@ -9,11 +9,11 @@
 use gridkv_cluster::NodeId;
 
 use crate::core::replication::traces::{Part, Span};
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 const TARGET: &str = "gridkv::trace";
 
-impl Core {
+impl Runtime {
     /// Logs a part of a traced operation.
     pub(super) fn note_span(&self, span: &Span) {
         let state = self.world.machine.as_ref().and_then(|machine| machine.state());

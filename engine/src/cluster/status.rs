@@ -18,7 +18,7 @@ use super::face::Leaders;
 use super::peers::{PeerFigures, Traffic};
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 
 /// One member, as this node sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -360,7 +360,7 @@ const fn state_name(state: State) -> &'static str {
     }
 }
 
-fn core_status(core: &mut Core) -> CoreStatus {
+fn core_status(core: &mut Runtime) -> CoreStatus {
     let shards = core.world.shards.iter().map(|shard| {
         let stats = shard.stats();
         ShardStatus {
@@ -410,7 +410,7 @@ fn core_status(core: &mut Core) -> CoreStatus {
     status
 }
 
-fn control_status(core: &mut Core) -> Option<ControlStatus> {
+fn control_status(core: &mut Runtime) -> Option<ControlStatus> {
     let cluster = core.world.cluster.as_ref()?;
     let control = cluster.control.as_ref()?;
     let datagrams = control.seal.stats();
@@ -442,7 +442,7 @@ fn control_status(core: &mut Core) -> Option<ControlStatus> {
 }
 
 /// The reason why this node, which should be in a cluster, is not in it.
-pub(crate) fn why_no_member(core: &mut Core) -> Option<String> {
+pub(crate) fn why_no_member(core: &mut Runtime) -> Option<String> {
     let control = core.world.cluster.as_ref()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {

@@ -15,7 +15,7 @@ use super::control::CONTROL_CORE;
 use super::links::{Change, Links};
 use super::start::ClusterNode;
 use crate::core::reply_to::LinkId;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 
 /// An event on a peer's connection.
@@ -29,7 +29,7 @@ pub(crate) enum LinkEvent {
     Sent,
 }
 
-impl Core {
+impl Runtime {
     /// The connections to peers, and the ring that carries their data.
     fn links(&mut self) -> (&mut Links, &mut DataRing) {
         let cluster = self.world.cluster.as_mut().expect("the node is in a cluster");

@@ -25,7 +25,7 @@ use crate::config::{ClusterConfig, ClusterSecurity, Config};
 use crate::error::OpenError;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::tasks::Urgency;
 
 /// Introduces the path of a file with the secret.
@@ -189,7 +189,7 @@ impl ClusterNode {
     }
 }
 
-impl Core {
+impl Runtime {
     /// Trusts other keys from now on.
     pub(crate) fn trust(&mut self, local: &Arc<Local>) {
         let now = self.world.instant();
@@ -219,7 +219,7 @@ impl Control {
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
         let handle = Handle::of_command(desk.node);
         desk.tasks.spawn_quietly(Urgency::Background, async move {
-            let end = move |core: &mut Core| {
+            let end = move |core: &mut Runtime| {
                 if let Some(cluster) = &mut core.world.cluster {
                     cluster.links.keep_only(&proven);
                 }

@@ -10,7 +10,7 @@ use crate::core::job::{About, Access, Copies, Tokens, repeatable_about};
 use crate::core::shard::Shard;
 use crate::core::shards::Shards;
 use crate::local::{Local, Spawned};
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 
 impl Handle {
@@ -161,7 +161,7 @@ impl Handle {
         let (sender, answer) = oneshot::async_channel();
         // The task's calls are not refused while the engine stops.
         let handle = Self { outlasts_closing: true, ..self.clone() };
-        let start = move |core: &mut Core| {
+        let start = move |core: &mut Runtime| {
             let local = Local::new(handle, core.world.tenant());
             let run = async move {
                 let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;

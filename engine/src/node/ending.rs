@@ -7,7 +7,7 @@ use crossbeam_channel::TrySendError;
 
 use super::{LOOK, Threads};
 use crate::cluster::control;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::mailbox::{Message, Port};
 
 /// Time that clients have to read their replies when the node stops. A core that cannot be reached
@@ -32,7 +32,7 @@ impl Threads {
         let mut untold: Vec<&Port> = self.node.ports.iter().collect();
         let is_over = |port: &Port| port.is_drained() || port.is_stopped();
         loop {
-            must_leave = must_leave && !control::try_post(&self.node, Core::leave);
+            must_leave = must_leave && !control::try_post(&self.node, Runtime::leave);
             // A full mailbox only delays the message, and a core that has stopped needs none.
             // Messages are handled in order, so the message that the node leaves its cluster must
             // come before this one.
@@ -52,14 +52,14 @@ impl Threads {
         let mut untold: Vec<&Port> = self.node.ports.iter().collect();
         while !untold.is_empty() && Instant::now() < deadline {
             untold.retain(|port| {
-                let tell = |core: &mut Core| {
+                let tell = |core: &mut Runtime| {
                     core.world.machine.iter_mut().for_each(|machine| machine.set_draining(true));
                 };
                 is_full(&port.try_post(Message::Call(Box::new(tell))))
             });
             sleep(LOOK);
         }
-        while !control::try_post(&self.node, Core::leave) && Instant::now() < deadline {
+        while !control::try_post(&self.node, Runtime::leave) && Instant::now() < deadline {
             sleep(LOOK);
         }
         sleep(HEARD_AFTER);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use gridkv_cluster::Token;
 
 use super::mailbox::Message;
-use super::{Core, World};
+use super::{Runtime, World};
 use crate::core::disk_queue::Parked;
 use crate::core::error::Error;
 use crate::core::job::{Access, Job};
@@ -25,7 +25,7 @@ use crate::node::Node;
 
 /// The claims of one block on several cores. They are released when this is dropped.
 ///
-/// A core that has panicked drops nothing: see [`Core::forget_holder`].
+/// A core that has panicked drops nothing: see [`Runtime::forget_holder`].
 pub(crate) struct Claims {
     node: Arc<Node>,
     /// Cores, each with the number of the claim there.
@@ -155,7 +155,7 @@ pub(crate) struct Claim {
     claimant: RefCell<Option<Claimant>>,
 }
 
-impl Core {
+impl Runtime {
     /// Claims tokens, without duplicates, for a block that core `holder` runs.
     pub(crate) fn claim(&mut self, holder: usize, tokens: Vec<Token>) -> Claimed {
         let World { parking, claimed, .. } = &self.world;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gridkv_net::ring::{Completed, Event, Wait};
 use gridkv_storage::disk::Submission;
 
-use super::{Core, World};
+use super::{Runtime, World};
 
 impl World {
     /// Handles the end of a disk operation.
@@ -18,7 +18,7 @@ impl World {
     }
 }
 
-impl Core {
+impl Runtime {
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self) {
         while let Some(Submission { entry, token }) = self.world.io.next_submission() {

@@ -13,7 +13,7 @@ use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
 use gridkv_net::ring::Doorbell;
 
-use super::Core;
+use super::Runtime;
 use crate::cluster::Told;
 use crate::config::ClientAddress;
 use crate::core::error::Error;
@@ -25,7 +25,7 @@ use crate::server::block::trip::Trip;
 const MESSAGE_COUNT_MAX: usize = 1_024;
 
 /// Work for a core, from any thread with a handle.
-pub(crate) type Call = Box<dyn FnOnce(&mut Core) + Send>;
+pub(crate) type Call = Box<dyn FnOnce(&mut Runtime) + Send>;
 
 /// What a core can find in its mailbox.
 pub(crate) enum Message {

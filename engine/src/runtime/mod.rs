@@ -11,7 +11,7 @@
 //!            +--> timers: expiry, time-outs --> yield to tasks, or sleep -+
 //! ```
 //!
-//! [`World`] is the state that commands use, [`Server`] the connections, and [`Core`] both; the
+//! [`World`] is the state that commands use, [`Server`] the connections, and [`Runtime`] both; the
 //! loop that drives them is in [`pump`].
 //!
 //! # Invariants
@@ -340,14 +340,14 @@ pub(crate) struct Snapshot {
 }
 
 /// One core's world and its connections.
-pub(crate) struct Core {
+pub(crate) struct Runtime {
     // Dropped before the stores in the world: the kernel must release their memory before it is
     // freed.
     pub(crate) server: Server,
     pub(crate) world: World,
 }
 
-impl Core {
+impl Runtime {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let (mut store, mut log) = (Stats::default(), None);
         for shard in self.world.shards.iter() {

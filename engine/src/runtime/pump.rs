@@ -20,7 +20,7 @@ use gridkv_net::ring::Wait;
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
-use super::{Core, wall_time};
+use super::{Runtime, wall_time};
 use crate::config::Idle;
 use crate::patience::{self, Patience};
 
@@ -49,7 +49,7 @@ const EXPIRY_BUDGET_TURN: usize = 256;
 const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
 
 struct Pump<'a> {
-    core: &'a mut Core,
+    core: &'a mut Runtime,
     mailbox: &'a Mailbox,
     /// Messages about keys that came while parking was full: they go first when there is room. Other
     /// messages are handled at once, since answers make room, and a core that waits can still be asked for
@@ -90,7 +90,7 @@ pub(crate) struct Alarms {
 /// When an invariant of the core does not hold, or the kernel has lost its ring. The caller ends
 /// the core.
 pub(crate) async fn run(
-    core: &mut Core,
+    core: &mut Runtime,
     mailbox: &Mailbox,
     alarms: Alarms,
     host: Option<Rc<Host>>,
@@ -133,7 +133,7 @@ impl Pump<'_> {
     /// Runs one turn. Returns whether there is more to do at once.
     fn turn(&mut self, wait: Wait) -> bool {
         self.core.submit_io();
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         let turned = server.ring.turn(wait);
         let bell = world.node.ports[world.id].bell();
         bell.wake_up();
@@ -166,7 +166,7 @@ impl Pump<'_> {
         let has_turned = self.core.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
         self.core.show_changes();
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         server.visit_users(world);
         server.tell_subscribers(world);
         server.wake_if_room(world);
@@ -214,7 +214,7 @@ impl Pump<'_> {
         }
         self.core.release_decided();
         self.core.show_changes();
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         server.flush(world);
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
     }
@@ -230,7 +230,7 @@ impl Pump<'_> {
             std::hint::spin_loop();
             return Wait::No;
         }
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         match world.settings.idle {
             Idle::Poll => return Wait::No,
             Idle::Spin(duration) => {
@@ -296,13 +296,13 @@ impl Pump<'_> {
     async fn run_tasks(&mut self, is_busy: bool) {
         let limit = self.sleep_max();
         self.core.submit_io();
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         // The output of this turn leaves before the core sleeps.
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
         server.ring.notify(true);
         world.node.ports[world.id].bell().fall_asleep();
         let has_mail = self.has_mail();
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         let must_stay = is_busy || has_mail || server.ring.has_work() || world.tasks.have_done();
         let tasks_rest = world.tasks.rest_max();
         world.tasks.set_claimed(world.claimed.is_open() || world.claimed.is_closed());
@@ -331,7 +331,7 @@ impl Pump<'_> {
                 host.pause(rest, pause).await;
             }
         }
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         world.shards.take_back(world.tasks.take_back());
         world.node.ports[world.id].bell().wake_up();
         server.ring.notify(false);
@@ -375,7 +375,7 @@ impl Pump<'_> {
     }
 
     fn take_message(&mut self, message: Message) {
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         match message {
             Message::Job(job) => {
                 self.has_called = true;
@@ -423,7 +423,7 @@ impl Pump<'_> {
 
     /// Hands out the replies of tasks that have ended. Returns whether there were any.
     fn take_done(&mut self) -> bool {
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         if !world.tasks.have_done() {
             return false;
         }
@@ -435,7 +435,7 @@ impl Pump<'_> {
 
     /// Does the periodic work. Returns whether there was any.
     fn run_timers(&mut self) -> bool {
-        let Core { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.core;
         if world.now >= self.next_tick {
             self.next_tick = world.now + TICK;
             world.turns.tick(world.now);

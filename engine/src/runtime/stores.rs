@@ -6,7 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Now, Token};
 use gridkv_storage::ReadError;
 
-use super::{Core, World};
+use super::{Runtime, World};
 use crate::core::commands::failure::Failure;
 use crate::core::commit_queue::HeldAnswers;
 use crate::core::disk_queue::{FreeJob, Parked, Ready, Stuck};
@@ -59,7 +59,7 @@ impl World {
     }
 }
 
-impl Core {
+impl Runtime {
     /// Called once a turn, after its commands. Returns whether the stores may have more to do at
     /// once.
     pub(crate) fn turn_stores(&mut self) -> bool {

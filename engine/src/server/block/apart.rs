@@ -27,7 +27,7 @@ use crate::core::shard::{Key, Versioned};
 use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::claims::{Claimed, Claims};
 use crate::runtime::mailbox::Message;
 
@@ -219,7 +219,7 @@ async fn claim(
     tokens.sort_unstable();
     tokens.dedup();
     let wanted = keys.clone();
-    let work = move |core: &mut Core| {
+    let work = move |core: &mut Runtime| {
         let claimed = core.claim(home, tokens);
         let is_held = matches!(claimed, Claimed::Held(_));
         let found = is_held.then(|| core.world.read_at_once(|it| find(it, &keys))).flatten();

@@ -21,7 +21,7 @@ use crate::core::shard::Versioned;
 use crate::core::shard::overlay::{Block as Kept, Found, Written};
 use crate::core::shards::Shards;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 
 /// Does work on the shards of a core in steps. Each is done by `step`, which returns the result with the last one.
 ///
@@ -130,7 +130,7 @@ pub(crate) async fn run(
     let mut tokens: Vec<Token> = tokens.into_vec();
     tokens.sort_unstable();
     tokens.dedup();
-    let claimed = handle.on_core(core, move |core: &mut Core| core.claim(home, tokens)).await?;
+    let claimed = handle.on_core(core, move |core: &mut Runtime| core.claim(home, tokens)).await?;
     let claims = claimed.held().await?;
     let (progress, kept, is_admitted) = (Progress::default(), Vec::new(), false);
     let begun = Begun { block, watches, protocol, progress, kept, is_admitted };

@@ -36,7 +36,7 @@ use crate::node::Node;
 use crate::runtime::claims::Claims;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::Urgency;
-use crate::runtime::{Core, World};
+use crate::runtime::{Runtime, World};
 
 /// A block that a client waits for.
 pub(crate) struct Asked {
@@ -95,7 +95,7 @@ pub(crate) fn set_out(world: &mut World, asked: Asked) {
 
 impl Trip {
     /// Does the work for this core, and goes on.
-    pub(crate) fn arrive(mut self, core: &mut Core) {
+    pub(crate) fn arrive(mut self, core: &mut Runtime) {
         let world = &mut core.world;
         assert_eq!(self.stops[self.at].0, world.id, "it is where it was sent");
         if self.done.is_none() {
@@ -270,7 +270,7 @@ impl Done {
 
 impl Asked {
     /// Sends the client its reply, on its core.
-    fn answer(self, Core { world, server }: &mut Core, outcome: Outcome) {
+    fn answer(self, Runtime { world, server }: &mut Runtime, outcome: Outcome) {
         world.kept.all.subtract(self.queued_bytes);
         let reply = reply_of(outcome, self.block.is_multi(), self.protocol);
         server.deliver_pieces(world, self.waiter, vec![reply]);

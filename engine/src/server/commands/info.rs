@@ -14,7 +14,7 @@ use crate::core::commands::text;
 use crate::metrics::{
     Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
 };
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::latencies::Taken;
 use crate::runtime::waits::Waits;
 
@@ -22,7 +22,7 @@ use crate::runtime::waits::Waits;
 pub(crate) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let totals = Totals::collect(&call.handle).await?;
-        let settings = |core: &mut Core| redis_settings(&core.world.settings, None);
+        let settings = |core: &mut Runtime| redis_settings(&core.world.settings, None);
         let settings = call.handle.on_core(call.core, settings).await?;
         let wanted: Vec<String> =
             call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();

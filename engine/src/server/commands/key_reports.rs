@@ -10,7 +10,7 @@ use crate::core::commands::{integer, is_word};
 use crate::core::error::Error;
 use crate::core::shard::Key;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::hot_keys::HotKey;
 
 /// Default number of keys in a report.
@@ -18,7 +18,7 @@ const COUNT: usize = 10;
 
 /// The keys with the most requests by this node's clients.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
-    let hot = |core: &mut Core| core.world.hot_keys.hot(core.world.now);
+    let hot = |core: &mut Runtime| core.world.hot_keys.hot(core.world.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
@@ -36,7 +36,7 @@ pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
-    let large = |core: &mut Core| core.world.hot_keys.large().to_vec();
+    let large = |core: &mut Runtime| core.world.hot_keys.large().to_vec();
     let seen = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in seen.into_iter().flatten() {
@@ -44,7 +44,7 @@ pub(crate) async fn big_keys(
         *most = bytes.max(*most);
     }
     let wanted: Vec<Vec<u8>> = by_key.keys().cloned().collect();
-    let measure = move |core: &mut Core| {
+    let measure = move |core: &mut Runtime| {
         let mut found = Vec::new();
         for bytes in &wanted {
             let key = Key::new(core.world.shards.token_key(), bytes);
@@ -67,7 +67,7 @@ pub(crate) async fn big_keys(
         }
     }
     if !gone.is_empty() {
-        let forget = move |core: &mut Core| {
+        let forget = move |core: &mut Runtime| {
             core.world.hot_keys.forget_large(|key| gone.iter().any(|it| it == key));
         };
         handle.on_all_cores(forget).await?;

@@ -11,21 +11,22 @@ use crate::core::commands::strings::len_integer;
 use crate::core::commands::{integer, text};
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::runtime::latencies::{Taken, Times};
 use crate::runtime::slowlog::{LogKind, SlowEntry};
 use crate::runtime::spikes::Spikes;
 
 /// The latencies of commands, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
-    let cores = handle.on_all_cores(|core: &mut Core| core.world.latencies.taken().clone()).await?;
+    let cores =
+        handle.on_all_cores(|core: &mut Runtime| core.world.latencies.taken().clone()).await?;
     let mut all = Taken::default();
     cores.iter().for_each(|core| all.add(core));
     Ok(all)
 }
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
-    let cores = handle.on_all_cores(|core: &mut Core| core.world.turns.spikes()).await?;
+    let cores = handle.on_all_cores(|core: &mut Runtime| core.world.turns.spikes()).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -126,7 +127,7 @@ pub(crate) fn history(call: TaskCall) -> Task {
 pub(crate) fn reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
-        let forget = move |core: &mut Core| {
+        let forget = move |core: &mut Runtime| {
             core.world.turns.forget_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
         };
         let mut forgotten: Vec<_> =
@@ -142,7 +143,7 @@ pub(crate) fn reset(call: TaskCall) -> Task {
 pub(crate) fn doctor(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
-        let threshold = |core: &mut Core| core.world.settings.latency_threshold;
+        let threshold = |core: &mut Runtime| core.world.settings.latency_threshold;
         let threshold = call.handle.on_core(call.core, threshold).await?;
         let mut report = String::new();
         let Some(threshold) = threshold else {
@@ -225,7 +226,7 @@ fn entry_count(word: &[u8]) -> Result<usize, Failure> {
 
 async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(), Failure> {
     let entries =
-        move |core: &mut Core| core.world.slowlog.entries(kind).cloned().collect::<Vec<_>>();
+        move |core: &mut Runtime| core.world.slowlog.entries(kind).cloned().collect::<Vec<_>>();
     let mut all: Vec<SlowEntry> =
         call.handle.on_all_cores(entries).await?.into_iter().flatten().collect();
     all.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.id)));

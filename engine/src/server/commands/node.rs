@@ -13,7 +13,7 @@ use crate::config::{ClientAddress, Config};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::strings::len_integer;
 use crate::core::commands::{integer, is_word, text};
-use crate::runtime::Core;
+use crate::runtime::Runtime;
 use crate::settings::{NewValues, Unchanged};
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
@@ -197,7 +197,7 @@ pub(crate) fn config_rewrite(call: TaskCall) -> Task {
 /// `CONFIG RESETSTAT`
 pub(crate) fn config_reset_stat(call: TaskCall) -> Task {
     Box::pin(async move {
-        call.handle.on_all_cores(Core::reset_stats).await?;
+        call.handle.on_all_cores(Runtime::reset_stats).await?;
         call.reply_ok();
         Ok(())
     })
@@ -218,7 +218,7 @@ pub(crate) fn client_list(call: TaskCall) -> Task {
             }
             Some(_) => return Err(Failure::Syntax),
         }
-        let list = |core: &mut Core| {
+        let list = |core: &mut Runtime| {
             let describe = |session: &crate::server::session::Session| {
                 let line = describe(
                     &session.client,
@@ -307,7 +307,7 @@ pub(crate) fn client_kill(call: TaskCall) -> Task {
             parse_kill(&call)?
         };
         let own = call.client_id;
-        let kill = move |core: &mut Core| kill_on_core(core, &filter, own);
+        let kill = move |core: &mut Runtime| kill_on_core(core, &filter, own);
         let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
         match (is_old_form, killed) {
             (true, 0) => return Err(Failure::text("ERR No such client")),
@@ -322,7 +322,7 @@ pub(crate) fn client_kill(call: TaskCall) -> Task {
 
 /// Closes the selected clients. The client that has sent the command is closed after it has the
 /// reply.
-fn kill_on_core(core: &mut Core, filter: &KillFilter, own: u64) -> usize {
+fn kill_on_core(core: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
     let now = core.world.now;
     let is_address = |wanted: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
         wanted.as_ref().is_none_or(|wanted| {

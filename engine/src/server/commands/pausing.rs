@@ -6,7 +6,7 @@ use super::TaskCall;
 use super::node::Task;
 use crate::core::commands::failure::Failure;
 use crate::core::commands::{Command, Flag, Run, integer, is_word};
-use crate::runtime::{Core, Paused};
+use crate::runtime::{Paused, Runtime};
 
 impl Paused {
     /// Whether a command waits. Commands about connections never do, so that a client can end the pause.
@@ -35,7 +35,7 @@ pub(crate) fn pause(call: TaskCall) -> Task {
             Some(_) => return Err(Failure::Syntax),
         };
         let wanted = Paused { until, all };
-        let apply = move |core: &mut Core| {
+        let apply = move |core: &mut Runtime| {
             core.world.paused = Some(wanted.and(core.world.paused));
         };
         call.handle.on_all_cores(apply).await?;
@@ -47,13 +47,13 @@ pub(crate) fn pause(call: TaskCall) -> Task {
 /// `CLIENT UNPAUSE`
 pub(crate) fn unpause(call: TaskCall) -> Task {
     Box::pin(async move {
-        call.handle.on_all_cores(Core::end_pause).await?;
+        call.handle.on_all_cores(Runtime::end_pause).await?;
         call.reply_ok();
         Ok(())
     })
 }
 
-impl Core {
+impl Runtime {
     /// Ends the pause, and serves the requests that have waited.
     pub(crate) fn end_pause(&mut self) {
         self.world.paused = None;
