@@ -127,8 +127,8 @@ KNOWN = {
     "An expiry has 48 bits here: later ones become the year 10889.": (
         lambda it: re.search("TTL|EXPIRE", it.words[0]) and any(is_far(words) for words in it.before)
     ),
-    "An option that stands twice is a syntax error here.": (
-        lambda it: it.ours == "ERR syntax error" and repeats_option(it.words)
+    "An option that stands twice is refused here; there the last one counts.": (
+        lambda it: is_refusal(it.ours) and repeats_option(it.words)
     ),
     "INCRBYFLOAT counts with 28 decimal digits here, and with 64 binary ones there.": (
         lambda it: it.words[0] == "INCRBYFLOAT"
