@@ -2,10 +2,7 @@
 
 use std::io;
 
-use gridkv_cluster::replication::Why;
-use gridkv_cluster::topology::Refusal;
 use gridkv_net::ring::SetupError;
-use gridkv_storage::ReadError;
 
 /// The engine did not end in order. Acknowledged writes are as durable as was promised; other calls
 /// in progress got no answer.

@@ -55,6 +55,7 @@ use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
 use crate::runtime::{Counters, Runtime, World, pump, wall_time};
 use crate::server::Server;
+use crate::server::commands::{Handler, handlers};
 use crate::server::secure::Door;
 use crate::server::session::ParsedRequests;
 use crate::server::users::Users;
@@ -123,6 +124,8 @@ pub(crate) struct Node {
     /// Clients are sent to other nodes, because this one is about to stop.
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_asked: AtomicBool,
+    /// By the places of their commands in the table.
+    pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: Scripts,
     /// The users with their passwords and rights, and the log of refused commands. A change applies to all cores at
     /// once.
@@ -247,6 +250,7 @@ impl Threads {
             quit: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             shutdown_asked: AtomicBool::new(false),
+            handlers: handlers::by_place(),
             scripts: Scripts::default(),
             users,
             log: Mutex::new(config.log.clone()),

@@ -20,7 +20,6 @@ use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 use gridkv_core::resp::{Protocol, Value};
-use gridkv_net::ring::ConnectionId;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
@@ -353,7 +352,7 @@ impl Core {
         let command = command_of(words[0], || None).expect("it is a command");
         assert!(command.can_be_handed_over(words.len()), "it is about one key");
         let token = self.shards.token_key().token(words[command.key_of_part()]);
-        let waiter = Waiter { connection: ConnectionId::default(), sequence: tag };
+        let waiter = Waiter { connection: 0, sequence: tag };
         let about = About { command, protocol: Protocol::Resp3, token, level };
         if self.shards.owns(token) {
             let asker = Asker::Client(waiter);

@@ -12,7 +12,7 @@ use super::acl::User;
 use super::acl::denied::Denied;
 use super::commands::failure::Failure;
 use super::commands::scope::{Bench, Memo, run_request};
-use super::commands::{Command, Run, text};
+use super::commands::{Command, Run};
 use super::error::Error;
 use super::shard::Key;
 use super::shards::{Shards, for_all};
@@ -149,9 +149,7 @@ impl Block {
 
     /// Whether all of it can run as one: no command takes several steps.
     pub(crate) fn is_joint(&self) -> bool {
-        self.requests
-            .iter()
-            .all(|request| !matches!(request.command.run, Run::Task(..) | Run::Exec))
+        self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
     }
 
     /// The keys of its requests, perhaps with duplicates.

@@ -10,9 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_net::ring::ConnectionId;
 use gridkv_storage::LogPosition;
-use smallvec::SmallVec;
 
 use super::job::Job;
 use super::reply_to::{Asker, Part};
@@ -22,7 +20,7 @@ use super::wait::{Hold, Holds};
 #[derive(Default)]
 pub(crate) struct HeldAnswers {
     /// Connections whose output begins with a held reply.
-    pub(crate) connections: Vec<ConnectionId>,
+    pub(crate) connections: Vec<u64>,
     parts: Vec<(Asker, Part, u32)>,
     /// The bytes of the reply parts, one after the other.
     bytes: Vec<u8>,
@@ -78,7 +76,7 @@ impl Held {
     }
 
     /// Notes that a connection's output begins with a held reply.
-    pub(crate) fn connection(&mut self, hold: Hold, id: ConnectionId) {
+    pub(crate) fn connection(&mut self, hold: Hold, id: u64) {
         self.batches.entry(hold).or_default().connections.push(id);
     }
 

@@ -23,8 +23,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
-use gridkv_storage::Ticket;
-use smallvec::SmallVec;
 
 use super::account::Account;
 use super::error::Error;
@@ -394,6 +392,8 @@ impl Parking {
 
 #[cfg(test)]
 mod tests {
+    use gridkv_storage::Ticket;
+
     use super::super::job;
     use super::*;
 

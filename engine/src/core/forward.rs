@@ -16,7 +16,6 @@ use crossbeam_channel::TrySendError;
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
 use gridkv_core::resp::Protocol;
-use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
 use super::account::Effort;

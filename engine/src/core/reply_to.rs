@@ -1,8 +1,6 @@
 //! The receivers of answers: clients, other cores, other nodes.
 
 use gridkv_cluster::WallTime;
-use gridkv_core::resp::Reply;
-use gridkv_net::ring::ConnectionId;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +16,7 @@ pub(crate) enum Asker {
 /// The receiver of an answer: a connection, and the place of the reply in its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
-    pub(crate) connection: ConnectionId,
+    pub(crate) connection: u64,
     pub(crate) sequence: u64,
 }
 

@@ -1,13 +1,13 @@
 //! One part of a request, copied out of the input buffer because it has to wait.
 
-use gridkv_cluster::{Token, WallTime};
+use gridkv_cluster::Token;
 use gridkv_core::resp::Protocol;
 use smallvec::SmallVec;
 
 use super::account::{Account, Weight};
 use super::commands::Command;
 use super::job::Access;
-use super::reply_to::{Asker, LinkId, Part, Waiter};
+use super::reply_to::{Asker, Part};
 use super::shard::Shard;
 
 /// A part of a request.

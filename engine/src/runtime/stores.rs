@@ -312,7 +312,7 @@ impl Runtime {
             self.settle_job(job, holds);
         }
         for id in batch.connections.drain(..) {
-            self.server.release(id);
+            self.server.release(id.into());
         }
     }
 }

@@ -418,7 +418,7 @@ impl Server {
         waiter: Waiter,
         pieces: Vec<Vec<u8>>,
     ) {
-        let Some(mut session) = self.take(waiter.connection) else { return };
+        let Some(mut session) = self.take(waiter.connection.into()) else { return };
         world.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
         let complete = session.deliver_pieces(waiter.sequence, pieces);
         let reply_bytes = complete.1;
@@ -434,11 +434,11 @@ impl Server {
         waiter: Waiter,
         piece: Vec<u8>,
     ) -> Option<usize> {
-        let mut session = self.take(waiter.connection)?;
+        let mut session = self.take(waiter.connection.into())?;
         session.replies.stream(waiter.sequence, piece);
         let unread_bytes = session.unread_bytes();
         self.put(session);
-        self.proceed_if_idle(world, waiter.connection);
+        self.proceed_if_idle(world, waiter.connection.into());
         Some(unread_bytes)
     }
 
@@ -449,7 +449,7 @@ impl Server {
         } else {
             world.counters.errors.count_reply(bytes);
         }
-        let Some(mut session) = self.take(waiter.connection) else { return };
+        let Some(mut session) = self.take(waiter.connection.into()) else { return };
         if let Some(complete) = session.deliver(waiter.sequence, part, bytes) {
             world.complete(complete, &session.client);
         }
@@ -475,10 +475,10 @@ impl Server {
     pub(crate) fn give_up(&mut self, world: &mut World, waiters: Vec<Waiter>) {
         self.ring.accept_waiting();
         for waiter in waiters {
-            let Some(mut session) = self.take(waiter.connection) else { continue };
+            let Some(mut session) = self.take(waiter.connection.into()) else { continue };
             session.give_up(waiter.sequence);
             self.put(session);
-            self.proceed_if_idle(world, waiter.connection);
+            self.proceed_if_idle(world, waiter.connection.into());
         }
     }
 
@@ -617,6 +617,6 @@ fn hold_back(world: &mut World, session: &mut Session) {
         && let Some(hold) = hold
     {
         session.held_for = Some(hold);
-        world.held.connection(hold, session.connection);
+        world.held.connection(hold, session.connection.into());
     }
 }

@@ -9,7 +9,6 @@ pub(crate) mod replicated;
 use std::collections::VecDeque;
 use std::ops::{Bound, RangeBounds};
 use std::pin::Pin;
-use std::str::FromStr;
 use std::task::{Context, Poll, ready};
 
 use futures_lite::Stream;

@@ -25,6 +25,18 @@ impl ConnectionId {
     }
 }
 
+impl From<ConnectionId> for u64 {
+    fn from(id: ConnectionId) -> Self {
+        Self::from(id.generation) << 32 | Self::from(id.slot)
+    }
+}
+
+impl From<u64> for ConnectionId {
+    fn from(number: u64) -> Self {
+        Self { slot: number as u32, generation: (number >> 32) as u32 }
+    }
+}
+
 /// Whether the kernel delivers received data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiving {

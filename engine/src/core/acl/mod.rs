@@ -3,9 +3,6 @@
 pub(crate) mod denied;
 pub(crate) mod rules;
 
-use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-
 use sha2::{Digest as _, Sha256};
 
 use self::denied::{Denied, Reason};

@@ -12,7 +12,6 @@ use super::{Command, KeyCall, Run, text};
 use crate::core::acl::User;
 use crate::core::block::{Block, Watch};
 use crate::core::error::Error;
-use crate::core::shard::Key;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

@@ -42,8 +42,6 @@ use super::error::Error;
 use super::job::Access;
 use super::reply_to::Part;
 use super::shard::{Key, Shard};
-use crate::runtime::tasks::Urgency;
-use crate::server::commands::{RunSession, RunTask};
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,20 +67,21 @@ pub(crate) type RunJoint = fn(&mut Bench<'_>, &[&[u8]], &mut Reply<'_>) -> Resul
 
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
+    /// On the core that owns its one key.
     Key(RunKey),
+    /// Once for each key.
     Each(Each),
-    Session(RunSession),
-    Task(RunTask, Urgency),
+    /// At once, by the driver of the client's core.
+    Session,
+    /// In several steps, by the driver.
+    Task,
     /// The command runs as one on the records of its keys; if these have copies on other nodes, it runs as a
     /// task.
-    Joint(RunJoint, (RunTask, Urgency)),
+    Joint(RunJoint),
     /// Runs the requests that the client has queued.
     Exec,
     /// Begins or ends a subscription to changes of keys.
-    Subscribe {
-        begins: bool,
-        are_patterns: bool,
-    },
+    Subscribe { begins: bool, are_patterns: bool },
     /// Runs a script that is given by its digest.
     Digest,
     /// Runs the command after the first three words at another level.
@@ -223,7 +222,7 @@ impl Command {
     /// Whether it may reach other cores on another way than earlier requests.
     #[inline]
     pub(crate) fn has_own_way(&self) -> bool {
-        !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session(_) | Run::Container)
+        !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session | Run::Container)
     }
 
     /// The keys among the words of a request.

@@ -30,7 +30,6 @@ use crate::core::reply_to::{Asker, Part};
 use crate::core::request::Request;
 use crate::core::shard::dry_run::{Stage, Staged};
 use crate::core::shards::Shards;
-use crate::error;
 
 /// Reads of this core's clients since the last reset. The stores count none of them: they are asked for copies.
 #[derive(Clone, Copy, Debug, Default)]

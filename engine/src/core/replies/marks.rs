@@ -7,25 +7,29 @@
 use std::collections::VecDeque;
 
 use crate::core::wait::{Hold, HoldState};
-use crate::runtime::latencies::Held;
 
 /// Consecutive replies that wait for the same hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark {
+struct Mark<H> {
     /// The start of the first and the end of the last reply.
     start: usize,
     end: usize,
     reply_count: usize,
     hold: Hold,
-    held: Held,
+    held: H,
 }
 
-#[derive(Default)]
-pub(super) struct Marks {
-    marks: VecDeque<Mark>,
+pub(super) struct Marks<H> {
+    marks: VecDeque<Mark<H>>,
 }
 
-impl Marks {
+impl<H> Default for Marks<H> {
+    fn default() -> Self {
+        Self { marks: VecDeque::new() }
+    }
+}
+
+impl<H: Copy + PartialEq> Marks<H> {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.marks.is_empty()
@@ -37,7 +41,7 @@ impl Marks {
 
     /// Marks a reply that follows all others.
     #[inline]
-    pub(super) fn add(&mut self, start: usize, end: usize, hold: Hold, held: Held) {
+    pub(super) fn add(&mut self, start: usize, end: usize, hold: Hold, held: H) {
         assert!(start < end);
         match self.marks.back_mut() {
             Some(last) if last.hold == hold && last.held == held && last.end == start => {
@@ -67,7 +71,7 @@ impl Marks {
         output: &mut Vec<u8>,
         standing: impl Fn(Hold) -> HoldState,
         lost: impl Fn() -> Vec<u8>,
-        mut leave: impl FnMut(Held, usize),
+        mut leave: impl FnMut(H, usize),
     ) -> usize {
         while let Some(mark) = self.marks.front().copied() {
             let standing = standing(mark.hold);

@@ -31,7 +31,6 @@ use super::commands::failure::Failure;
 use super::error::Error;
 use super::reply_to::Part;
 use super::wait::{Hold, HoldState};
-use crate::runtime::latencies::{Begun, Held};
 
 /// How the answers to the parts of a request become its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,16 +54,16 @@ const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
 /// Behind this many bytes of replies, the next one begins a slot of its own.
 const SLOT_BYTES: usize = 256 << 10;
 
-enum Slot {
-    Ready(Vec<u8>, Marks),
+enum Slot<B, H> {
+    Ready(Vec<u8>, Marks<H>),
     /// The remaining pieces of a reply, and their length.
     Pieces(VecDeque<Vec<u8>>, usize),
     /// The same, of a reply that goes on.
-    Streamed(VecDeque<Vec<u8>>, usize, Gathering),
-    Waiting(Gathering),
+    Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
+    Waiting(Gathering<B>),
 }
 
-impl Slot {
+impl<B, H> Slot<B, H> {
     /// Bytes that are ready to be sent.
     fn len(&self) -> usize {
         match self {
@@ -76,7 +75,7 @@ impl Slot {
 }
 
 #[derive(Clone)]
-struct Gathering {
+struct Gathering<B> {
     gather: Gather,
     protocol: Protocol,
     parts_left: u32,
@@ -86,18 +85,17 @@ struct Gathering {
     is_failed: bool,
     /// Whether the client does not want the reply (`CLIENT REPLY OFF`).
     is_mute: bool,
-    begun: Begun,
+    begun: B,
 }
 
 /// A request with a complete reply, and the length of the reply in bytes.
-pub(crate) type Complete = (Begun, usize);
+pub(crate) type Complete<B> = (B, usize);
 
-/// The queue of replies.
-#[derive(Default)]
-pub(crate) struct Replies {
+/// The queue of replies. The driver may attach a note `B` to a reply that comes later, and `H` to one that is held.
+pub(crate) struct Replies<B, H> {
     output: Vec<u8>,
-    marks: Marks,
-    slots: VecDeque<Slot>,
+    marks: Marks<H>,
+    slots: VecDeque<Slot<B, H>>,
     base: u64,
     /// The numbers of slots that wait, and of those among them whose reply may be as long as a value.
     waiting_count: usize,
@@ -106,7 +104,21 @@ pub(crate) struct Replies {
     held_bytes: usize,
 }
 
-impl Replies {
+impl<B, H> Default for Replies<B, H> {
+    fn default() -> Self {
+        Self {
+            output: Vec::new(),
+            marks: Marks::default(),
+            slots: VecDeque::new(),
+            base: 0,
+            waiting_count: 0,
+            waiting_value_count: 0,
+            held_bytes: 0,
+        }
+    }
+}
+
+impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Called before a reply is written to the [`Replies::buffer`].
     #[inline]
     pub(crate) fn begin(&mut self) {
@@ -119,7 +131,7 @@ impl Replies {
         }
     }
 
-    fn push(&mut self, slot: Slot) {
+    fn push(&mut self, slot: Slot<B, H>) {
         self.held_bytes += self.slots.back().map_or(0, Slot::len);
         self.slots.push_back(slot);
     }
@@ -140,7 +152,7 @@ impl Replies {
     }
 
     /// Holds the reply that was just written to the [`Replies::buffer`], from `start` on.
-    pub(crate) fn hold(&mut self, start: usize, hold: Hold, held: Held) {
+    pub(crate) fn hold(&mut self, start: usize, hold: Hold, held: H) {
         let (bytes, marks) = match self.slots.back_mut() {
             None => (&self.output, &mut self.marks),
             Some(Slot::Ready(bytes, marks)) => (&*bytes, marks),
@@ -158,7 +170,7 @@ impl Replies {
         protocol: Protocol,
         part_count: u32,
         is_mute: bool,
-        begun: Begun,
+        begun: B,
     ) -> u64 {
         assert!(part_count > 0);
         self.waiting_count += 1;
@@ -177,7 +189,12 @@ impl Replies {
     }
 
     /// Adds one part. With the last one the reply is complete.
-    pub(crate) fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete> {
+    pub(crate) fn deliver(
+        &mut self,
+        sequence: u64,
+        part: Part,
+        bytes: &[u8],
+    ) -> Option<Complete<B>> {
         let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
         let Slot::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
@@ -205,7 +222,7 @@ impl Replies {
     }
 
     /// Sets a complete reply, in pieces.
-    pub(crate) fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete {
+    pub(crate) fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
         let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
         let (mut all, waiting) = match &mut self.slots[index] {
             Slot::Waiting(waiting) => (VecDeque::new(), waiting),
@@ -242,7 +259,7 @@ impl Replies {
     }
 
     /// Puts a complete reply into the slot that has waited for it.
-    fn fill(&mut self, index: usize, slot: Slot) {
+    fn fill(&mut self, index: usize, slot: Slot<B, H>) {
         let (Slot::Waiting(waiting) | Slot::Streamed(_, _, waiting)) = &self.slots[index] else {
             unreachable!("it was looked at");
         };
@@ -303,7 +320,7 @@ impl Replies {
     }
 
     /// Fails one part of a reply.
-    pub(crate) fn fail(&mut self, sequence: u64, failure: &Failure) -> Option<Complete> {
+    pub(crate) fn fail(&mut self, sequence: u64, failure: &Failure) -> Option<Complete<B>> {
         self.deliver(sequence, Part::Failed, failure.to_string().as_bytes())
     }
 
@@ -347,7 +364,7 @@ impl Replies {
     pub(crate) fn take_output(
         &mut self,
         standing: impl Fn(Hold) -> HoldState,
-        leave: impl FnMut(Held, usize),
+        leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
         let output = self.take_ready(standing, leave);
         self.flush();
@@ -358,7 +375,7 @@ impl Replies {
     fn take_ready(
         &mut self,
         standing: impl Fn(Hold) -> HoldState,
-        leave: impl FnMut(Held, usize),
+        leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
         if self.marks.is_empty() {
             return std::mem::take(&mut self.output);
@@ -386,11 +403,11 @@ impl Replies {
     /// Memory held, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.output.capacity() + self.len() - self.output.len()
-            + self.slots.capacity() * size_of::<Slot>()
+            + self.slots.capacity() * size_of::<Slot<B, H>>()
     }
 }
 
-impl Gathering {
+impl<B> Gathering<B> {
     fn complete(&mut self) -> Vec<u8> {
         let mut reply = std::mem::take(&mut self.bytes);
         if self.is_mute {
@@ -413,15 +430,14 @@ impl Gathering {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use gridkv_storage::LogPosition;
 
     use super::*;
-    use crate::runtime::latencies::Latencies;
+
+    type Replies = super::Replies<u8, u8>;
 
     fn wait(replies: &mut Replies, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
-        let begun = Latencies::new(Instant::now()).later(&[]);
+        let begun = 0;
         replies.wait(gather, Protocol::Resp2, part_count, is_mute, begun)
     }
 
@@ -481,7 +497,7 @@ mod tests {
     fn held(replies: &mut Replies, text: &str, position: u64) {
         let start = replies.buffer().len();
         replies.buffer().extend_from_slice(text.as_bytes());
-        let held = Latencies::new(Instant::now()).held();
+        let held = 0;
         replies.hold(start, Hold { shard: 0, position: LogPosition(position) }, held);
     }
 

@@ -19,7 +19,6 @@ use gridkv_core::resp::Reply;
 use super::commands::failure::Failure;
 use super::commands::scope::Bench;
 use super::commands::{integer, text};
-use crate::server::commands::{SessionCall, TaskCall};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

@@ -17,22 +17,3 @@
 mod apart;
 pub(crate) mod steps;
 pub(crate) mod trip;
-
-use std::cell::Cell;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use gridkv_cluster::{Token, Version};
-use gridkv_core::resp::{Protocol, Reply, encode_command};
-use smallvec::SmallVec;
-
-use crate::core::acl::User;
-use crate::core::acl::denied::Denied;
-use crate::core::commands::bits::Combined;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{Command, Each, Flag, Run, text};
-use crate::core::error::Error;
-use crate::core::reply_to::Part;
-use crate::core::shard::dry_run::Saved;
-use crate::core::shard::{Key, Shard};
-use crate::core::shards::{Shards, for_all};

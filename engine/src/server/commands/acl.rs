@@ -9,7 +9,6 @@ use crate::core::acl::rules::{self, Selector, names_of};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::table::{all, command_of};
 use crate::core::commands::{Flag, integer, is_word, text};
-use crate::server::users;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -25,7 +24,7 @@ fn exact_texts<'w>(words: &[&'w [u8]]) -> Result<Vec<&'w str>> {
 }
 
 /// `ACL SETUSER name [rule ...]`
-pub(crate) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
     let words = exact_texts(&call.arguments[2..])?;
     let set = call.world.node.users.set(words[0], &words[1..]);
     set.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
@@ -34,7 +33,7 @@ pub(crate) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL DELUSER name [name ...]`: also disconnects their clients.
-pub(crate) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
     let names = texts(&call.arguments[2..]);
     if names.iter().any(|name| name == DEFAULT) {
         return Err(Failure::text("ERR The 'default' user cannot be removed"));
@@ -46,7 +45,7 @@ pub(crate) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL GETUSER name`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
     let Some(user) = call.world.node.users.get(&text(call.arguments[2])) else {
         call.reply.null();
         return Ok(());
@@ -81,7 +80,7 @@ fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
 
 /// `ACL LIST`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn list(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.world.node.users.all();
     call.reply.array(all.len());
     for user in all {
@@ -92,7 +91,7 @@ pub(crate) fn list(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL USERS`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn names(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.world.node.users.all();
     call.reply.array(all.len());
     all.iter().for_each(|user| call.reply.bulk(user.name.as_bytes()));
@@ -101,13 +100,13 @@ pub(crate) fn names(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL WHOAMI`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.client.user.name.as_bytes());
     Ok(())
 }
 
 /// `ACL CAT [category]`
-pub(crate) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
     let found: Vec<String> = match call.arguments[2..] {
         [] => {
             let all = all().iter().flat_map(rules::categories);
@@ -130,7 +129,7 @@ pub(crate) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL DRYRUN name command ...`
-pub(crate) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     let name = text(call.arguments[2]);
     let Some(user) = call.world.node.users.get(&name) else {
         return Err(Failure::text(format!("ERR User '{name}' not found")));
@@ -156,7 +155,7 @@ pub(crate) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL GENPASS [bits]`
-pub(crate) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
     let bits = call.arguments.get(2).map_or(Ok(256), |word| integer(word))?;
     if !(1..=4_096).contains(&bits) {
         let text = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
@@ -173,7 +172,7 @@ pub(crate) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL LOG [count | RESET]`
-pub(crate) fn log(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
     let refusals = &call.world.node.users.refusals;
     let count = match call.arguments.get(2) {
         Some(word) if is_word(word, "RESET") => {
@@ -217,7 +216,7 @@ pub(crate) fn log(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL LOAD`
-pub(crate) fn load(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let loaded = call.world.node.users.load();
     loaded.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();
@@ -225,7 +224,7 @@ pub(crate) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL SAVE`
-pub(crate) fn save(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
     let saved = call.world.node.users.save();
     saved.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();

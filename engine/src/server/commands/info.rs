@@ -19,7 +19,7 @@ use crate::runtime::latencies::Taken;
 use crate::runtime::waits::Waits;
 
 /// `INFO [section ...]`
-pub(crate) fn info(call: TaskCall) -> Task {
+pub(super) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let totals = Totals::collect(&call.handle).await?;
         let settings = |core: &mut Runtime| redis_settings(&core.world.settings, None);

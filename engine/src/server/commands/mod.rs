@@ -1,49 +1,48 @@
 //! The commands that need a connection, a task or the node. Those on keys are in [`crate::core::commands`].
 
-pub(crate) mod acl;
+mod acl;
 pub(crate) mod cluster;
 pub(crate) mod docs;
-pub(crate) mod info;
+pub(crate) mod handlers;
+mod info;
 pub(crate) mod key_reports;
 pub(crate) mod latency;
-pub(crate) mod node;
+mod node;
 pub(crate) mod pausing;
-pub(crate) mod persistence;
-pub(crate) mod scan;
+mod persistence;
+mod scan;
 pub(crate) mod scope;
-pub(crate) mod scripts;
-pub(crate) mod session;
-pub(crate) mod sync;
+mod scripts;
+mod session;
+mod sync;
 pub(crate) mod transactions;
-pub(crate) mod two_keys;
+mod two_keys;
 
 use std::cell::RefCell;
-use std::fmt;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use gridkv_cluster::Token;
-use gridkv_cluster::replication::Why;
 use gridkv_core::resp::{Protocol, Reply};
-use smallvec::SmallVec;
 
 use self::scope::Asker;
 use super::session::Client;
 use crate::core::commands::failure::Failure;
-use crate::core::commands::key_use::Uses;
-use crate::core::commands::scope::Bench;
-use crate::core::error::Error;
-use crate::core::job::Access;
 use crate::core::reply_to::Waiter;
-use crate::core::shard::{Key, Shard};
 use crate::handle::Handle;
 use crate::runtime::World;
-use crate::runtime::tasks::{Pieces, Tasks, Urgency};
+use crate::runtime::tasks::{Pieces, Urgency};
 
 /// A command about the connection.
 pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result<(), Failure>;
 /// A command in several steps.
 pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
+
+/// The function of a command that a core does not run by itself.
+#[derive(Clone, Copy)]
+pub(crate) enum Handler {
+    Session(RunSession),
+    Task(RunTask, Urgency),
+}
 
 /// A command about the connection or the node, on the client's own core.
 pub(crate) struct SessionCall<'a, 'r> {
@@ -77,26 +76,18 @@ impl TaskCall {
         self.reply(|reply| reply.ok());
     }
 
-    /// Starts the command; its reply goes to `waiter`.
-    pub(crate) fn start(
-        self,
-        (run, urgency): (RunTask, Urgency),
-        (tasks, name): (&Rc<Tasks>, &'static str),
-        waiter: Waiter,
-    ) {
+    /// Runs the command to its reply, which may be an error.
+    pub(crate) async fn reply_of(self, run: RunTask) -> Pieces {
         let (out, pieces) = (Rc::clone(&self.out), Rc::clone(&self.pieces));
         let protocol = self.protocol;
-        let task = run(self);
-        tasks.spawn(waiter, (urgency, name), async move {
-            let result = task.await;
-            let (mut reply, mut pieces) = (out.take(), pieces.take());
-            if let Err(failure) = result {
-                reply.clear();
-                pieces.clear();
-                Reply::new(&mut reply, protocol).error(failure);
-            }
-            pieces.push(reply);
-            pieces
-        });
+        let result = run(self).await;
+        let (mut reply, mut pieces) = (out.take(), pieces.take());
+        if let Err(failure) = result {
+            reply.clear();
+            pieces.clear();
+            Reply::new(&mut reply, protocol).error(failure);
+        }
+        pieces.push(reply);
+        pieces
     }
 }

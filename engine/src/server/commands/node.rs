@@ -19,7 +19,7 @@ use crate::settings::{NewValues, Unchanged};
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 
 /// The options that have a name in Redis, with their values in Redis' format.
-pub(crate) fn redis_settings(
+pub(super) fn redis_settings(
     settings: &Config,
     listen: Option<SocketAddr>,
 ) -> Vec<(&'static str, String)> {
@@ -144,7 +144,7 @@ fn redis_bytes(value: &str) -> String {
 }
 
 /// `CONFIG SET parameter value [parameter value ...]`: all or none.
-pub(crate) fn config_set(call: TaskCall) -> Task {
+pub(super) fn config_set(call: TaskCall) -> Task {
     Box::pin(async move {
         if !call.arguments.len().is_multiple_of(2) {
             return Err(Failure::Syntax);
@@ -183,7 +183,7 @@ pub(crate) fn config_set(call: TaskCall) -> Task {
 }
 
 /// `CONFIG REWRITE`
-pub(crate) fn config_rewrite(call: TaskCall) -> Task {
+pub(super) fn config_rewrite(call: TaskCall) -> Task {
     Box::pin(async move {
         let node = call.handle.node();
         let none = || Failure::text("ERR The server is running without a config file");
@@ -195,7 +195,7 @@ pub(crate) fn config_rewrite(call: TaskCall) -> Task {
 }
 
 /// `CONFIG RESETSTAT`
-pub(crate) fn config_reset_stat(call: TaskCall) -> Task {
+pub(super) fn config_reset_stat(call: TaskCall) -> Task {
     Box::pin(async move {
         call.handle.on_all_cores(Runtime::reset_stats).await?;
         call.reply_ok();
@@ -204,7 +204,7 @@ pub(crate) fn config_reset_stat(call: TaskCall) -> Task {
 }
 
 /// `CLIENT LIST [TYPE type] [ID id ...]`
-pub(crate) fn client_list(call: TaskCall) -> Task {
+pub(super) fn client_list(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut ids: Option<Vec<i64>> = None;
         match call.arguments[2..].split_first() {
@@ -298,7 +298,7 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
 }
 
 /// `CLIENT KILL addr:port`, `CLIENT KILL [ID id] [ADDR addr] [LADDR addr] [SKIPME yes|no] ...`
-pub(crate) fn client_kill(call: TaskCall) -> Task {
+pub(super) fn client_kill(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_old_form = call.arguments.len() == 3;
         let filter = if is_old_form {
@@ -347,7 +347,7 @@ fn kill_on_core(core: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: asks the program to stop, as SIGTERM does.
-pub(crate) fn shutdown(call: TaskCall) -> Task {
+pub(super) fn shutdown(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_there = |name: &str| call.arguments[1..].iter().any(|word| is_word(word, name));
         if is_there("SAVE") && is_there("NOSAVE") {
@@ -380,13 +380,13 @@ fn check_debug(is_enabled: bool) -> Result<(), Failure> {
 
 /// `DEBUG PANIC`: ends the core that serves the client, as a bug would, to test how a service
 /// reacts.
-pub(crate) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     check_debug(call.world.settings.debug_commands)?;
     panic!("DEBUG PANIC was asked for by {}", call.client.address);
 }
 
 /// `DEBUG SLEEP seconds`: this client waits; others are served.
-pub(crate) fn debug_sleep(call: TaskCall) -> Task {
+pub(super) fn debug_sleep(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_enabled =
             call.handle.on_core(call.core, |core| core.world.settings.debug_commands).await?;

@@ -18,7 +18,7 @@ impl From<SnapshotError> for Failure {
 }
 
 /// `BGSAVE [SCHEDULE]`: starts a snapshot, named by the time.
-pub(crate) fn background_save(call: TaskCall) -> Task {
+pub(super) fn background_save(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}
@@ -34,7 +34,7 @@ pub(crate) fn background_save(call: TaskCall) -> Task {
 }
 
 /// `SAVE`: takes a snapshot, named by the time. Its client waits; others are served.
-pub(crate) fn save(call: TaskCall) -> Task {
+pub(super) fn save(call: TaskCall) -> Task {
     Box::pin(async move {
         call.handle.snapshot(None).await?;
         call.reply_ok();
@@ -44,7 +44,7 @@ pub(crate) fn save(call: TaskCall) -> Task {
 
 /// `LASTSAVE`: the time when the last successful snapshot was requested; before the first, the time
 /// when the node was started.
-pub(crate) fn last_save(call: TaskCall) -> Task {
+pub(super) fn last_save(call: TaskCall) -> Task {
     Box::pin(async move {
         let saved_at = call.handle.node().snapshots.figures().saved_at;
         let seconds = i64::try_from(saved_at.as_millis() / 1_000).unwrap_or(i64::MAX);
@@ -54,7 +54,7 @@ pub(crate) fn last_save(call: TaskCall) -> Task {
 }
 
 /// `GRIDKV SNAPSHOT [name]`: takes a snapshot; the reply is its directory.
-pub(crate) fn snapshot(call: TaskCall) -> Task {
+pub(super) fn snapshot(call: TaskCall) -> Task {
     Box::pin(async move {
         let name = match &call.arguments[2..] {
             [] => None,

@@ -194,7 +194,7 @@ impl<'a> Scan<'a> {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
-pub(crate) fn scan(call: TaskCall) -> Task {
+pub(super) fn scan(call: TaskCall) -> Task {
     Box::pin(async move {
         let cursor = std::str::from_utf8(&call.arguments[1]).ok().and_then(|it| it.parse().ok());
         let cursor: Cursor = cursor.ok_or_else(|| Failure::text("ERR invalid cursor"))?;
@@ -221,7 +221,7 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 /// `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1: one walk over all keys,
 /// whatever the connection's scope. A cursor reads `0-{TAG}-POSITION`. Clients send it to the master of its hash tag,
 /// though any node takes it.
-pub(crate) fn cluster_scan(call: TaskCall) -> Task {
+pub(super) fn cluster_scan(call: TaskCall) -> Task {
     Box::pin(async move {
         let scan = Scan::parse(&call.arguments)?;
         let begin = match &call.arguments[1][..] {
@@ -245,7 +245,7 @@ fn position_of(cursor: &[u8]) -> Option<Token> {
 }
 
 /// `KEYS pattern`
-pub(crate) fn keys(call: TaskCall) -> Task {
+pub(super) fn keys(call: TaskCall) -> Task {
     Box::pin(async move {
         let pattern = &call.arguments[1];
         let pattern = (pattern != b"*").then_some(pattern.as_slice());
@@ -284,7 +284,7 @@ fn write_keys(reply: &mut Reply<'_>, keys: &[Vec<u8>]) {
 }
 
 /// `RANDOMKEY`
-pub(crate) fn random_key(call: TaskCall) -> Task {
+pub(super) fn random_key(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.handle.is_replicated() {
             let drawn = replicated::random_key(&call.handle).await?;
@@ -333,7 +333,7 @@ async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
 }
 
 /// `DBSIZE`
-pub(crate) fn db_size(call: TaskCall) -> Task {
+pub(super) fn db_size(call: TaskCall) -> Task {
     Box::pin(async move {
         let walk = Walk::new(&call).await?;
         let key_count = if walk.leaders.is_some() {
@@ -371,7 +371,7 @@ async fn led_key_count(handle: &Handle, walk: Walk) -> Result<u64, Failure> {
 ///
 /// A client that knows of the cluster sends it to each master. The first one flushes all nodes; the
 /// others find nothing to flush, unless a client has written meanwhile.
-pub(crate) fn flush(call: TaskCall) -> Task {
+pub(super) fn flush(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}

@@ -2,17 +2,16 @@
 
 use super::{SessionCall, TaskCall};
 use crate::core::commands::failure::Failure;
-use crate::core::commands::integer;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `EVAL` on several keys in a cluster, where they cannot be changed as one.
-pub(crate) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output = Result>>> {
+pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output = Result>>> {
     Box::pin(async { Err(Failure::text("ERR in a cluster a script may use one key")) })
 }
 
 /// `SCRIPT LOAD script`
-pub(crate) fn load(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
     crate::core::scripts::lua::check(text)?;
@@ -23,7 +22,7 @@ pub(crate) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `SCRIPT EXISTS digest [digest ...]`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
         let is_known = call.world.node.scripts.find(digest).is_ok();
@@ -34,7 +33,7 @@ pub(crate) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
     call.world.node.scripts.clear();
     call.reply.ok();
     Ok(())

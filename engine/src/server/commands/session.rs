@@ -19,7 +19,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
 /// `PING [message]`
-pub(crate) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [] | [_] if call.client.only_listens() => {
             call.reply.array(2);
@@ -35,14 +35,14 @@ pub(crate) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ECHO message`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.arguments[1]);
     Ok(())
 }
 
 /// `TIME`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn time(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     let now = clock_gettime(ClockId::Realtime);
     call.reply.array(2);
     call.reply.bulk(now.tv_sec.to_string().as_bytes());
@@ -51,7 +51,7 @@ pub(crate) fn time(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SELECT index`: there is one database.
-pub(crate) fn select(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
     match integer(call.arguments[1]) {
         Ok(0) => call.reply.ok(),
         Ok(_) => return Err(Failure::text("ERR DB index is out of range")),
@@ -62,7 +62,7 @@ pub(crate) fn select(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `QUIT`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     call.client.wants_close = true;
     Ok(())
@@ -70,7 +70,7 @@ pub(crate) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `RESET`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
     let users = &call.world.node.users;
     let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
@@ -91,7 +91,7 @@ pub(crate) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `AUTH [username] password`
-pub(crate) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
             if call.world.node.users.are_open() {
@@ -123,7 +123,7 @@ fn authenticate(client: &mut Client, world: &World, user: &[u8], password: &[u8]
 }
 
 /// `HELLO [protover [AUTH username password] [SETNAME name]]`
-pub(crate) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     let mut protocol = call.client.protocol;
     let mut credentials = None;
     let mut name = None;
@@ -194,14 +194,14 @@ fn write_hello(reply: &mut Reply<'_>, client: &Client, is_replicated: bool) {
 
 /// `CLIENT ID`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(i64::try_from(call.client.id).unwrap_or(i64::MAX));
     Ok(())
 }
 
 /// `CLIENT INFO`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let line = describe(call.client, call.world, (0, 0));
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
@@ -209,7 +209,7 @@ pub(crate) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// A client in the form of `CLIENT LIST`: one line.
 /// `memory`: all bytes that it takes, and those of replies that it has not read.
-pub(crate) fn describe(
+pub(super) fn describe(
     client: &Client,
     world: &World,
     (memory_bytes, unread_bytes): (usize, usize),
@@ -250,7 +250,7 @@ pub(crate) fn describe(
 
 /// `CLIENT GETNAME`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.name.is_empty() {
         call.reply.null();
     } else {
@@ -260,7 +260,7 @@ pub(crate) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CLIENT SETNAME name`
-pub(crate) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.name = checked_name(call.arguments[2], "Client names")?;
     call.reply.ok();
     Ok(())
@@ -283,7 +283,7 @@ fn checked_name(name: &[u8], what: &str) -> Result<Vec<u8>> {
 }
 
 /// `CLIENT SETINFO LIB-NAME name`, `CLIENT SETINFO LIB-VER version`
-pub(crate) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let (attribute, value) = (call.arguments[2], call.arguments[3]);
     let (target, name) = if is_word(attribute, "LIB-NAME") {
         (&mut call.client.library_name, "lib-name")
@@ -307,21 +307,21 @@ fn on_or_off(word: &[u8]) -> Result<bool> {
 }
 
 /// `CLIENT NO-EVICT ON | OFF`
-pub(crate) fn set_no_evict(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_no_evict(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_evict = on_or_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT NO-TOUCH ON | OFF`
-pub(crate) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_touch = on_or_off(call.arguments[2])?;
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT REPLY ON | OFF | SKIP`
-pub(crate) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
     let word = call.arguments[2];
     call.client.reply_mode = match word {
         _ if is_word(word, "ON") => ReplyMode::On,
@@ -343,7 +343,7 @@ pub(crate) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CONFIG GET pattern [pattern ...]`
-pub(crate) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     // They are compared with all names in one step.
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
@@ -363,21 +363,21 @@ pub(crate) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `LATENCY LATEST`, `LATENCY HISTORY event`: nothing is recorded under these names.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(0);
     Ok(())
 }
 
 /// For commands that have nothing to do here.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn done(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn done(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT TRACKINGINFO`: nothing is tracked.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.map(3);
     call.reply.bulk(b"flags");
     call.reply.array(1);
@@ -391,7 +391,7 @@ pub(crate) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLIENT UNBLOCK id`: no client is blocked.
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(crate) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     Ok(())
 }

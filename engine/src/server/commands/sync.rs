@@ -34,7 +34,7 @@ const LOOK: Duration = Duration::from_millis(5);
 const READ_COUNT: usize = 8;
 
 /// `SYNC`
-pub(crate) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>> {
+pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>> {
     Box::pin(async move {
         let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(40).collect();
         let (mut writer, mut out) = (Writer::default(), format!("$EOF:{mark}\r\n").into_bytes());
@@ -121,7 +121,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
 }
 
 /// `REPLCONF option value`: what `redis-cli --rdb` says before `SYNC`.
-pub(crate) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     let word = call.arguments[1];
     if !["capa", "rdb-only"].iter().any(|known| is_word(word, known)) {
         let text =

@@ -5,19 +5,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use gridkv_cluster::{NodeId, Timestamp, Version};
+use gridkv_cluster::Version;
 
 use super::{SessionCall, TaskCall};
 use crate::core::account::{ENTRY_BYTES, Owner, Share};
-use crate::core::acl::User;
 use crate::core::block::{Block, Watch};
 use crate::core::commands::failure::Failure;
-use crate::core::commands::scope::{Bench, run_request};
-use crate::core::commands::table::command_of;
-use crate::core::commands::{Command, KeyCall, Run, text};
+use crate::core::commands::{Command, Run};
 use crate::core::error::Error;
 use crate::core::job::Access;
 use crate::core::shard::Key;

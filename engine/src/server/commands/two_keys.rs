@@ -26,7 +26,6 @@ use crate::core::commands::failure::Failure;
 use crate::core::commands::multi_key::{
     Move, Moved, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed, reply_renamed_if_absent,
 };
-use crate::core::commands::scope::Bench;
 use crate::core::commands::strings::len_integer;
 use crate::core::commands::table::command_of;
 use crate::core::commands::{integer, is_word};
@@ -39,7 +38,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 type Task = Pin<Box<dyn Future<Output = Result>>>;
 
 /// `RENAME key newkey`, in a cluster.
-pub(crate) fn rename_in_steps(call: TaskCall) -> Task {
+pub(super) fn rename_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
         let moved = move_in_steps(&call.handle, (source, target), RENAME).await?;
@@ -48,7 +47,7 @@ pub(crate) fn rename_in_steps(call: TaskCall) -> Task {
 }
 
 /// `RENAMENX key newkey`, in a cluster.
-pub(crate) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
+pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
         let moved = move_in_steps(&call.handle, (source, target), RENAME_IF_ABSENT).await?;
@@ -57,7 +56,7 @@ pub(crate) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
-pub(crate) fn copy_in_steps(call: TaskCall) -> Task {
+pub(super) fn copy_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
         let how = parse_copy(&words)?;
@@ -87,7 +86,7 @@ async fn move_in_steps(
 }
 
 /// `MSETNX key value [key value ...]`, in a cluster: key by key, each agreed on.
-pub(crate) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
+pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.arguments.len().is_multiple_of(2) {
             return Err(Failure::Arity("msetnx".to_owned()));
@@ -120,7 +119,7 @@ pub(crate) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
 }
 
 /// `BITOP`, in a cluster: each value is read in one step, and the result is written in one.
-pub(crate) fn combine_bits_in_steps(call: TaskCall) -> Task {
+pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
         let operation = Operation::parse(&words)?;
@@ -141,7 +140,7 @@ pub(crate) fn combine_bits_in_steps(call: TaskCall) -> Task {
 }
 
 /// `MSETEX`, in a cluster: a condition on whether the keys exist is checked before the first is written.
-pub(crate) fn set_all_in_steps(call: TaskCall) -> Task {
+pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut found = Vec::new();
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
@@ -183,7 +182,7 @@ struct LcsOptions {
 type Match = ((usize, usize), (usize, usize), usize);
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
-pub(crate) fn longest_common_subsequence(call: TaskCall) -> Task {
+pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
     /// Largest number of cells of the table, of 4 bytes each: this memory is in use until the
     /// command ends.
     const CELL_COUNT_MAX: usize = 16 << 20;

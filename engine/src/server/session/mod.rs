@@ -37,6 +37,7 @@ use crate::core::reply_to::Part;
 use crate::core::shard::KEY_BYTES_MAX;
 use crate::core::wait::Hold;
 use crate::runtime::World;
+use crate::runtime::latencies::{Begun, Held};
 
 pub(crate) use self::client::{Client, ReplyMode};
 
@@ -139,7 +140,7 @@ pub(crate) struct Session {
     pub(super) unsent_bytes: usize,
     /// The time when unsent replies last made progress.
     pub(super) output_moved_at: Instant,
-    pub(super) replies: Replies,
+    pub(super) replies: Replies<Begun, Held>,
     /// The hold that its output waits for, as registered with the core.
     pub(super) held_for: Option<Hold>,
     parser: Parser,
@@ -488,7 +489,12 @@ impl Session {
     }
 
     /// Handles a part of a reply from another core, a disk or a task.
-    pub(super) fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete> {
+    pub(super) fn deliver(
+        &mut self,
+        sequence: u64,
+        part: Part,
+        bytes: &[u8],
+    ) -> Option<Complete<Begun>> {
         let expected = WINDOW_BYTES / bytes.len().max(1);
         self.window = (self.window + 1).min(WINDOW_MAX).min(expected.max(1));
         let complete = self.replies.deliver(sequence, part, bytes);
@@ -499,7 +505,11 @@ impl Session {
     }
 
     /// Handles the complete reply of a task.
-    pub(super) fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete {
+    pub(super) fn deliver_pieces(
+        &mut self,
+        sequence: u64,
+        pieces: Vec<Vec<u8>>,
+    ) -> Complete<Begun> {
         if self.barrier == Some(sequence) {
             self.barrier = None;
         }

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session};
 use crate::core::block::Block;
 use crate::core::commands::failure::Failure;
+use crate::core::commands::table::place_of;
 use crate::core::commands::{Command, Each, Flag, Run, text};
 use crate::core::disk_queue::Parked;
 use crate::core::forward::About;
@@ -21,7 +22,7 @@ use crate::core::wait::Hold;
 use crate::handle::Handle;
 use crate::runtime::World;
 use crate::runtime::tasks::{Urgency, pause};
-use crate::server::commands::{RunTask, SessionCall, TaskCall, docs};
+use crate::server::commands::{Handler, SessionCall, TaskCall, docs};
 
 /// Requests of at least this many bytes are timed on their own, whatever their command.
 const TIMED_REQUEST_BYTES: usize = 64 << 10;
@@ -96,7 +97,7 @@ impl Session {
                 }
             }
             Run::Each(each) => self.run_each(world, command, each, arguments),
-            Run::Session(run) => self.run_session(world, arguments, run),
+            Run::Session | Run::Task => self.run_handler(world, command, arguments),
             Run::Exec => self.exec(world),
             Run::With => self.run_with(world, arguments),
             Run::Subscribe { begins: true, are_patterns } => {
@@ -109,9 +110,6 @@ impl Session {
             Run::Joint(..) => {
                 let block = (Block::of(command, arguments), world.kept.all.weigh(0));
                 self.run_block(world, block, Vec::new());
-            }
-            Run::Task(run, urgency) => {
-                self.start(world, (command.name, run, urgency), arguments);
             }
         }
     }
@@ -128,17 +126,22 @@ impl Session {
         self.replies.wait(gather, protocol, part_count, self.is_mute(), begun)
     }
 
-    /// Starts a command that runs as a task.
-    pub(super) fn start(
+    /// Runs a command about the connection, or starts the task of a command.
+    pub(super) fn run_handler(
         &mut self,
         world: &mut World,
-        (name, run, urgency): (&'static str, RunTask, Urgency),
+        command: &'static Command,
         arguments: &[&[u8]],
     ) {
+        let handler = world.node.handlers[place_of(command)];
+        let (run, urgency) = match handler.expect("a command that needs a handler has one") {
+            Handler::Session(run) => return self.run_session(world, arguments, run),
+            Handler::Task(run, urgency) => (run, urgency),
+        };
         let protocol = self.client.protocol;
         let sequence = self.wait(world, (Gather::One, 1), arguments);
         self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection, sequence };
+        let waiter = Waiter { connection: self.connection.into(), sequence };
         let call = TaskCall {
             waiter,
             core: world.id,
@@ -150,7 +153,7 @@ impl Session {
             out: Rc::default(),
             pieces: Rc::default(),
         };
-        call.start((run, urgency), (&world.tasks, name), waiter);
+        world.tasks.spawn(waiter, (urgency, command.name), call.reply_of(run));
     }
 
     /// Answers a wrong password, each time with a longer delay.
@@ -160,7 +163,7 @@ impl Session {
         let protocol = self.client.protocol;
         let sequence = self.wait(world, (Gather::One, 1), &[]);
         self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection, sequence };
+        let waiter = Waiter { connection: self.connection.into(), sequence };
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
         world.tasks.spawn(waiter, (Urgency::Client, "auth"), async move {
@@ -248,7 +251,7 @@ impl Session {
                 }
             }
             Some(hold) => {
-                let waiter = Waiter { connection: self.connection, sequence };
+                let waiter = Waiter { connection: self.connection.into(), sequence };
                 world.held.part(hold, Asker::Client(waiter), part, &out);
             }
         }
@@ -267,7 +270,7 @@ impl Session {
         let protocol = self.client.protocol;
         let gather = command.gather_of(arguments);
         let sequence = sequence.unwrap_or_else(|| self.wait(world, (gather, 1), arguments));
-        let asker = Asker::Client(Waiter { connection: self.connection, sequence });
+        let asker = Asker::Client(Waiter { connection: self.connection.into(), sequence });
         let request = Request::new(&world.waiting, asker, command, protocol, token, arguments);
         world.ask_cluster(Incoming::request(request, self.client.level));
     }
@@ -285,7 +288,7 @@ impl Session {
         let protocol = self.client.protocol;
         let gather = command.gather_of(arguments);
         let sequence = sequence.unwrap_or_else(|| self.wait(world, (gather, 1), arguments));
-        let asker = Asker::Client(Waiter { connection: self.connection, sequence });
+        let asker = Asker::Client(Waiter { connection: self.connection.into(), sequence });
         let request = Request::new(&world.waiting, asker, command, protocol, token, arguments);
         world.park(token, Parked::Request(request));
     }
@@ -427,7 +430,7 @@ impl Session {
             return;
         }
         world.counters.forwarded += 1;
-        let waiter = Waiter { connection: self.connection, sequence };
+        let waiter = Waiter { connection: self.connection.into(), sequence };
         let about =
             About { command, protocol: self.client.protocol, token, level: self.client.level };
         world.links.request(core, waiter, about, arguments);

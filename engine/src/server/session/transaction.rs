@@ -185,7 +185,7 @@ impl Session {
         let (protocol, name) = (self.client.protocol, block.name());
         let sequence = self.wait(world, (Gather::One, 1), &[]);
         self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection, sequence };
+        let waiter = Waiter { connection: self.connection.into(), sequence };
         let Place::Core { core, tokens, .. } = place else {
             let queued_bytes = weight.bytes();
             world.kept.all.add(queued_bytes);
@@ -265,10 +265,8 @@ impl Session {
             let key = key.to_vec();
             return self.run_as_change(world, block, &key, watches.first());
         }
-        if !block.is_multi()
-            && let Run::Joint(_, (run, urgency)) = block.command(0).run
-        {
-            return self.start(world, (block.name(), run, urgency), &block.words(0));
+        if !block.is_multi() {
+            return self.run_handler(world, block.command(0), &block.words(0));
         }
         let refusal = if !watches.is_empty() && !block.is_joint() {
             "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"

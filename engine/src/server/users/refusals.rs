@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 
 use crate::core::acl::User;
 use crate::core::acl::denied::{Denied, Reason};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::text;
 
 /// Number of refusals that are kept.
 const REFUSAL_COUNT_MAX: usize = 128;

@@ -1,0 +1,156 @@
+//! The functions of the commands that need a connection, a task or the node, by the names in the table of commands.
+
+use super::Handler::{self, Session};
+use super::{
+    RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, scan,
+    scripts, session, sync, transactions, two_keys,
+};
+use crate::core::commands::table;
+use crate::runtime::tasks::Urgency;
+
+const fn task(run: RunTask) -> Handler {
+    Handler::Task(run, Urgency::Client)
+}
+
+/// A command whose work grows with the store or with the product of its values.
+const fn background(run: RunTask) -> Handler {
+    Handler::Task(run, Urgency::Background)
+}
+
+/// Commands on several keys are here with the task that runs them in a cluster.
+const BY_NAME: &[(&str, Handler)] = &[
+    ("acl|cat", Session(acl::categories)),
+    ("acl|deluser", Session(acl::delete_user)),
+    ("acl|dryrun", Session(acl::dry_run)),
+    ("acl|genpass", Session(acl::generate_password)),
+    ("acl|getuser", Session(acl::get_user)),
+    ("acl|list", Session(acl::list)),
+    ("acl|load", Session(acl::load)),
+    ("acl|log", Session(acl::log)),
+    ("acl|save", Session(acl::save)),
+    ("acl|setuser", Session(acl::set_user)),
+    ("acl|users", Session(acl::names)),
+    ("acl|whoami", Session(acl::who_am_i)),
+    ("asking", Session(cluster::no_effect)),
+    ("auth", Session(session::auth)),
+    ("bgsave", task(persistence::background_save)),
+    ("bitop", task(two_keys::combine_bits_in_steps)),
+    ("client|getname", Session(session::client_name)),
+    ("client|id", Session(session::client_id)),
+    ("client|info", Session(session::client_info)),
+    ("client|kill", task(node::client_kill)),
+    ("client|list", task(node::client_list)),
+    ("client|no-evict", Session(session::set_no_evict)),
+    ("client|no-touch", Session(session::set_no_touch)),
+    ("client|pause", task(pausing::pause)),
+    ("client|reply", Session(session::set_reply_mode)),
+    ("client|setinfo", Session(session::set_client_info)),
+    ("client|setname", Session(session::set_client_name)),
+    ("client|trackinginfo", Session(session::tracking)),
+    ("client|unblock", Session(session::zero)),
+    ("client|unpause", task(pausing::unpause)),
+    ("clusterscan", background(scan::cluster_scan)),
+    ("cluster|countkeysinslot", background(cluster::count_keys_in_slot)),
+    ("cluster|getkeysinslot", background(cluster::keys_in_slot)),
+    ("cluster|info", task(cluster::info)),
+    ("cluster|keyslot", Session(cluster::key_slot)),
+    ("cluster|myid", task(cluster::my_id)),
+    ("cluster|nodes", task(cluster::nodes)),
+    ("cluster|shards", task(cluster::shards)),
+    ("cluster|slots", task(cluster::slots)),
+    ("command", Session(docs::command)),
+    ("commandlog|get", task(latency::commandlog_get)),
+    ("commandlog|len", task(latency::log_len)),
+    ("commandlog|reset", task(latency::log_reset)),
+    ("command|count", Session(docs::command_count)),
+    ("command|docs", Session(docs::command_docs)),
+    ("command|getkeys", Session(docs::command_get_keys)),
+    ("command|getkeysandflags", Session(docs::command_get_keys_and_flags)),
+    ("command|info", Session(docs::command_info)),
+    ("command|list", Session(docs::command_list)),
+    ("config|get", Session(session::config_get)),
+    ("config|resetstat", task(node::config_reset_stat)),
+    ("config|rewrite", task(node::config_rewrite)),
+    ("config|set", task(node::config_set)),
+    ("copy", task(two_keys::copy_in_steps)),
+    ("dbsize", task(scan::db_size)),
+    ("debug|panic", Session(node::debug_panic)),
+    ("debug|sleep", task(node::debug_sleep)),
+    ("discard", Session(transactions::discard)),
+    ("echo", Session(session::echo)),
+    ("eval", task(scripts::eval_in_steps)),
+    ("eval_ro", task(scripts::eval_in_steps)),
+    ("flushall", task(scan::flush)),
+    ("flushdb", task(scan::flush)),
+    ("function|flush", Session(session::done)),
+    ("function|list", Session(session::empty_list)),
+    ("gridkv|bigkeys", task(key_reports::big)),
+    ("gridkv|consistency", Session(cluster::consistency)),
+    ("gridkv|hotkeys", task(key_reports::hot)),
+    ("gridkv|scope", Session(cluster::scope)),
+    ("gridkv|snapshot", task(persistence::snapshot)),
+    ("hello", Session(session::hello)),
+    ("info", task(info::info)),
+    ("keys", background(scan::keys)),
+    ("lastsave", task(persistence::last_save)),
+    ("latency|doctor", task(latency::doctor)),
+    ("latency|histogram", task(latency::histogram)),
+    ("latency|history", task(latency::history)),
+    ("latency|latest", task(latency::latest)),
+    ("latency|reset", task(latency::reset)),
+    ("lcs", background(two_keys::longest_common_subsequence)),
+    ("module|list", Session(session::empty_list)),
+    ("msetex", task(two_keys::set_all_in_steps)),
+    ("msetnx", task(two_keys::set_all_if_absent_in_steps)),
+    ("multi", Session(transactions::multi)),
+    ("ping", Session(session::ping)),
+    ("quit", Session(session::quit)),
+    ("randomkey", task(scan::random_key)),
+    ("readonly", Session(cluster::no_effect)),
+    ("readwrite", Session(cluster::no_effect)),
+    ("rename", task(two_keys::rename_in_steps)),
+    ("renamenx", task(two_keys::rename_if_absent_in_steps)),
+    ("replconf", Session(sync::replica_option)),
+    ("reset", Session(session::reset)),
+    ("save", task(persistence::save)),
+    ("scan", task(scan::scan)),
+    ("script|exists", Session(scripts::exist)),
+    ("script|flush", Session(scripts::forget)),
+    ("script|load", Session(scripts::load)),
+    ("select", Session(session::select)),
+    ("shutdown", task(node::shutdown)),
+    ("slowlog|get", task(latency::slowlog_get)),
+    ("slowlog|len", task(latency::log_len)),
+    ("slowlog|reset", task(latency::log_reset)),
+    ("sync", background(sync::sync)),
+    ("time", Session(session::time)),
+    ("unwatch", Session(transactions::unwatch)),
+    ("wait", Session(cluster::wait)),
+    ("waitaof", Session(cluster::wait_durable)),
+    ("watch", task(transactions::watch)),
+];
+
+/// The handlers by the places of their commands in the table.
+pub(crate) fn by_place() -> Vec<Option<Handler>> {
+    let find = |name| BY_NAME.iter().find(|(its, _)| *its == name).map(|(_, handler)| *handler);
+    table::all().iter().map(|command| find(command.name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::commands::Run;
+
+    #[test]
+    fn handlers_match_the_table() {
+        for (command, handler) in table::all().iter().zip(by_place()) {
+            let is_right = match command.run {
+                Run::Session => matches!(handler, Some(Session(_))),
+                Run::Task | Run::Joint(_) => matches!(handler, Some(Handler::Task(..))),
+                _ => handler.is_none(),
+            };
+            assert!(is_right, "{command:?}");
+        }
+        assert_eq!(by_place().iter().flatten().count(), BY_NAME.len());
+    }
+}
