@@ -8,14 +8,12 @@ use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::resp::Value;
 
-use crate::core::disk_queue::Parked;
 use crate::core::equivalent::{self, Words};
 use crate::core::error::Error;
 use crate::core::job::{Access, Job};
-use crate::core::replication::Incoming;
 use crate::core::shard::{Key, SetOptions, SetOutcome, Shard};
 use crate::core::shards::Shards;
-use crate::core::wait::Holds;
+use crate::core::wait::{Done, Holds};
 use crate::handle::Handle;
 use crate::patience;
 use crate::runtime::mailbox::Message;
@@ -64,6 +62,12 @@ struct Item {
     token: Token,
     key: Vec<u8>,
     operation: Operation,
+}
+
+impl Item {
+    const fn access(&self) -> Access {
+        if matches!(self.operation, Operation::Get) { Access::Read } else { Access::Write }
+    }
 }
 
 /// Operations that run together: one message per core, and the records of each core's keys are
@@ -254,11 +258,7 @@ struct Late {
 
 impl Job for Late {
     fn access(&self) -> Access {
-        match self.item.operation {
-            Operation::Get => Access::Read,
-            Operation::Set(_) | Operation::SetWith(_) | Operation::Increment(_) => Access::Write,
-            Operation::Delete => Access::Write,
-        }
+        self.item.access()
     }
 
     fn key(&self) -> &[u8] {
@@ -278,8 +278,8 @@ impl Job for Late {
         self.level
     }
 
-    fn tokens(&self) -> &[Token] {
-        std::slice::from_ref(&self.item.token)
+    fn token(&self) -> Option<Token> {
+        Some(self.item.token)
     }
 
     fn can_wait(&self) -> bool {
@@ -339,7 +339,7 @@ fn run_items(
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
             (*token, count) = (item.token, count + 1);
         }
-        core.world.shards.prefetch(&tokens[..count]);
+        core.world.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
             results.push(start_item(&mut core.world, item, (slot, level), &shared));
@@ -366,23 +366,13 @@ fn start_item(
         let collector = Arc::clone(shared.get_or_init(Shared::default));
         Box::new(Late { item, slot, result, level, collector })
     };
-    let token = item.token;
-    if world.is_replicated() {
-        world.ask_cluster(Incoming::job(late(item, None)));
-        return None;
+    match world.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
+        Some(Done { result, hold: None }) => return Some(result),
+        Some(Done { result, hold: Some(hold) }) => {
+            world.core.finish(late(item, Some(result)), Holds::from([hold]))
+        }
+        None => world.core.defer(late(item, None)),
     }
-    if world.parking.holds_up(token) {
-        world.park(token, Parked::Job(late(item, None)));
-        return None;
-    }
-    let shard = world.shards.of(token);
-    let result = run_item(shard, &item);
-    if result == Err(Error::Busy) {
-        world.park(token, Parked::Job(late(item, None)));
-        return None;
-    }
-    let Some(hold) = shard.take_hold() else { return Some(result) };
-    world.held.job(late(item, Some(result)), Holds::from_slice(&[hold]));
     None
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-use crate::runtime::wall_time;
+use crate::runtime::clock::wall_time;
 
 /// Number of events that are kept.
 const KEPT_COUNT: usize = 100;

@@ -15,14 +15,15 @@ use gridkv_cluster::{ShardRange, Token, Version, WallTime};
 use gridkv_core::resp::Value;
 use gridkv_storage::{LogStats, Stats};
 
+use crate::core::commands::failure::Failure;
 use crate::core::equivalent::{self, Equivalent, Words};
 use crate::core::error::Error;
-use crate::core::job::{About, Access, Answer, Copies, Tokens, once, repeatable, repeatable_about};
+use crate::core::job::{About, Access, Answer, Copies, once, repeatable, repeatable_about};
+use crate::core::machine::{Core, OnEnd};
 use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::core::shards::Shards;
 use crate::node::Node;
 use crate::runtime::Runtime;
-use crate::runtime::claims::Claims;
 use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::{Consistency, patience};
@@ -367,48 +368,27 @@ impl Handle {
     /// As [`Handle::get`], [`Error::LogFailed`] and [`Error::NotDurable`]; other shards may have been
     /// cleared.
     pub async fn clear(&self) -> Result<(), Error> {
-        self.clear_from(None).await
-    }
-
-    /// Like [`Handle::clear`], for a task of core `home`.
-    pub(crate) async fn clear_from(&self, home: Option<usize>) -> Result<(), Error> {
         if self.is_replicated() {
             return self.clear_cluster().await;
         }
-        // What a block has read before the flush is not written behind it.
-        let mut claims = Claims::new(&self.node);
-        for core in 0..self.node.layout.core_count {
-            let claimed =
-                self.on_core(core, move |core: &mut Runtime| core.claim_all(home)).await?;
-            claims.merge(claimed.held().await?);
-        }
-        let cleared = self.clear_claimed().await;
-        claims.give_back().await;
-        cleared
+        self.transact(0, Core::flush).await.map(drop).map_err(|failure| match failure {
+            Failure::Store(error) => error,
+            other => unreachable!("only a store refuses a flush: {other}"),
+        })
     }
 
-    async fn clear_claimed(&self) -> Result<(), Error> {
-        let mut answers = Vec::with_capacity(self.node.layout.core_count);
-        for core in 0..self.node.layout.core_count {
-            // A shard that has to wait is run again and goes on where it was: records written after
-            // the shard was cleared stay.
-            let mut cleared_count = 0;
-            let clear = move |shards: &mut Shards| {
-                for shard in shards.iter_mut().skip(cleared_count) {
-                    shard.clear()?;
-                    cleared_count += 1;
-                }
-                shards.iter_mut().for_each(Shard::hold_written);
-                Ok(())
-            };
-            let (job, answer) = repeatable(Tokens::new(), clear);
-            self.post(core, Message::Job(job)).await?;
-            answers.push(answer);
-        }
-        for answer in answers {
-            answer.await.map_err(|_| Error::Interrupted)??;
-        }
-        Ok(())
+    /// Lets a core begin a transaction, and waits for its reply.
+    pub(crate) async fn transact(
+        &self,
+        core: usize,
+        begin: impl FnOnce(&mut Core, OnEnd) + Send + 'static,
+    ) -> Result<Vec<u8>, Failure> {
+        let (sender, reply) = oneshot::async_channel();
+        // The receiver may have been dropped.
+        let on_end = move |result| drop(sender.send(result));
+        let call = move |runtime: &mut Runtime| begin(&mut runtime.world.core, Box::new(on_end));
+        self.post(core, Message::Call(Box::new(call))).await?;
+        reply.await.map_err(|_| Error::Interrupted)?
     }
 
     /// The number of shards. [`Handle::shard_of`] is always below it.
@@ -463,7 +443,7 @@ impl Handle {
         let token = self.token_of(&key);
         let about = About { access, key: key.clone(), level: self.level, bytes };
         let work = move |shards: &mut Shards| work(shards.of(token), &key);
-        let (job, answer) = repeatable_about(about, Tokens::from_slice(&[token]), work, copies);
+        let (job, answer) = repeatable_about(about, Some(token), work, copies);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // A read has changed nothing, however it ended.
@@ -477,10 +457,9 @@ impl Handle {
     pub(crate) async fn again_on<T: Send + 'static>(
         &self,
         core: usize,
-        tokens: Tokens,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let answer = self.start_again_on(core, tokens, work).await?;
+        let answer = self.start_again_on(core, work).await?;
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
     }
 
@@ -488,10 +467,9 @@ impl Handle {
     pub(crate) async fn start_again_on<T: Send + 'static>(
         &self,
         core: usize,
-        tokens: Tokens,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<Result<T, Error>>, Error> {
-        let (job, answer) = repeatable(tokens, work);
+        let (job, answer) = repeatable(work);
         self.post(core, Message::Job(job)).await?;
         Ok(answer)
     }

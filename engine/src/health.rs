@@ -222,7 +222,11 @@ impl Handle {
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
         let tell = move |core: &mut Runtime| {
-            core.world.machine.iter_mut().for_each(|machine| machine.set_draining(is_draining));
+            core.world
+                .core
+                .machine
+                .iter_mut()
+                .for_each(|machine| machine.set_draining(is_draining));
         };
         self.on_all_cores(tell).await?;
         tracing::info!(is_draining, "clients are told whether to ask other nodes");
@@ -326,9 +330,11 @@ struct CoreHealth {
 
 fn look(core: &mut Runtime) -> CoreHealth {
     let now = core.world.time();
-    let World { id, shards, machine, parking, now: turn_at, .. } = &mut core.world;
+    let World { id, core, .. } = &core.world;
+    let (shards, machine, stuck) = (&core.shards, &core.machine, core.stuck(now.at));
+    let count = stuck.len();
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
-    let stuck = parking.stuck(*turn_at).map(|(Stuck { name, waited }, count)| {
+    let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
         let others =
             if count > 1 { format!(", as {} others do", count - 1) } else { String::new() };

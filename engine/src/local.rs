@@ -10,7 +10,7 @@ use gridkv_cluster::{Token, Version};
 use crate::core::error::Error;
 use crate::core::job::Access;
 use crate::core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use crate::core::wait::Hold;
+use crate::core::wait::{Done, Hold};
 use crate::handle::Handle;
 use crate::runtime::tasks::{Stopping, Tenant};
 
@@ -91,7 +91,8 @@ impl Local {
         if !self.is_own(token) {
             return Err(Error::WrongShard);
         }
-        self.run(token, |shard| shard.reading_now(work)).map(|(result, _)| result)
+        let done = self.run(token, |shard| shard.reading_now(work))?;
+        Ok(done.expect("a call that reads at once waits for nothing").result)
     }
 
     /// Writes several keys of a shard at once, like [`Handle::transaction`]. It takes no hop if the keys belong to this
@@ -106,10 +107,7 @@ impl Local {
         mut work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         let key = key.as_ref();
-        let run = |shard: &mut Shard| {
-            let result = shard.transaction(&mut work);
-            if shard.lacks_something() { Err(Error::Busy) } else { Ok(result) }
-        };
+        let run = |shard: &mut Shard| Ok(shard.transaction(&mut work));
         match self.try_own(key, run).await {
             Some(result) => result?,
             None => self.handle.transaction(key, work).await,
@@ -301,18 +299,12 @@ impl Local {
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if self.handle.is_replicated() || !self.is_own(token) || self.tenant.has_claims() {
+        if self.handle.is_replicated() || !self.is_own(token) || self.tenant.has_locks() {
             return None;
         }
-        let run = |shard: &mut Shard| {
-            let result = work(shard);
-            shard.forget_wait();
-            result
-        };
-        match self.run(token, run) {
-            Ok((Err(Error::Busy), _)) => None,
-            Ok((result, None)) => Some(result),
-            Ok((result, Some(hold))) => Some(self.wait_for(hold).await.and(result)),
+        match self.run(token, work).transpose()? {
+            Ok(Done { result, hold: None }) => Some(result),
+            Ok(Done { result, hold: Some(hold) }) => Some(self.wait_for(hold).await.and(result)),
             Err(error) => Some(Err(error)),
         }
     }
@@ -321,12 +313,13 @@ impl Local {
         &self,
         token: Token,
         work: impl FnOnce(&mut Shard) -> T,
-    ) -> Result<(T, Option<Hold>), Error> {
+    ) -> Result<Option<Done<T>>, Error> {
         let shard = gridkv_cluster::ShardRange::owner(token, self.handle.shard_count());
         self.tenant.with_shard(shard.0, |shard| {
             shard.refresh_time();
-            let result = work(shard);
-            (result, shard.take_hold())
+            let done = shard.attempt(work);
+            shard.forget_wait();
+            done
         })
     }
 

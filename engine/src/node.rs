@@ -21,7 +21,7 @@ use gridkv_cluster::{ShardRange, TokenKey, WallTime};
 use gridkv_net::ring::{Config as RingConfig, DataRing, Doorbell};
 use gridkv_net::transport::Registry as Transports;
 use gridkv_storage::disk::IoPort;
-use gridkv_storage::{Options, Registry, Tombstones};
+use gridkv_storage::{Options, Registry, Storage, Tombstones};
 
 use self::ending::is_full;
 use crate::changes::Followed;
@@ -29,13 +29,11 @@ use crate::cluster::reports::Reports;
 use crate::cluster::start::{ClusterNode, check_alone};
 use crate::config::Config;
 use crate::config::rewrite::Changed;
-use crate::core::account::{Account, Effort, Unread};
-use crate::core::commit_queue::Held;
-use crate::core::disk_queue::Parking;
-use crate::core::forward::CoreLinks;
+use crate::core::account::Unread;
+use crate::core::machine::{Core, Setup};
 use crate::core::scripts::Scripts;
-use crate::core::shard::{SMALL_VALUE_BYTES, Shard};
-use crate::core::shards::{Layout, Shards};
+use crate::core::shard::{SMALL_VALUE_BYTES, ShardOptions};
+use crate::core::shards::Layout;
 use crate::cpus::{self, Places};
 use crate::data::{Data, random_secret};
 use crate::error::{OpenError, ShutdownError};
@@ -44,6 +42,7 @@ use crate::handle::Handle;
 use crate::listen::{Entrance, Listeners, SocketFile};
 use crate::local::Local;
 use crate::metrics::resident_bytes;
+use crate::runtime::clock::{SystemClock, wall_time};
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::hot_keys::HotKeys;
 use crate::runtime::latencies::Latencies;
@@ -53,7 +52,7 @@ use crate::runtime::slowlog::Slowlog;
 use crate::runtime::tasks::{Tasks, Urgency, start_heartbeat};
 use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
-use crate::runtime::{Counters, Runtime, World, pump, wall_time};
+use crate::runtime::{Counters, Runtime, World, pump};
 use crate::server::Server;
 use crate::server::commands::{Handler, handlers};
 use crate::server::secure::Door;
@@ -552,41 +551,21 @@ fn build_core(
     assert_eq!(listeners.len(), node.entrances.len(), "a listener's number is its entrance's");
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let io = IoPort::new();
-    let mut shards = Vec::new();
-    for index in node.layout.shards_of(id) {
-        let shard = open_shard(index, node, registry, data, &io)?;
-        node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
-        shards.push(shard);
-    }
-    let (waiting, unread) = (Account::default(), Unread::default());
-    let effort = Effort::default();
-    shards.iter_mut().for_each(|shard| shard.set_effort(effort.clone()));
-    let resume_after = shards.iter().map(Shard::resume_after).max().unwrap_or_default();
-    let cluster = node.cluster.as_ref();
-    let machine = cluster.map(|cluster| {
-        let ranges = shards.iter().map(Shard::range).collect();
-        Box::new(cluster.machine(&node.config.cluster, ranges, resume_after, waiting.clone()))
-    });
-    let cluster = cluster.map(|cluster| cluster.core(&node.config, id, &mut ring));
-    let token_key = node.token_keys.current().clone();
+    let open = |index| open_store(index, node, registry, data, &io);
+    let core = core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
+    let unread = Unread::default();
     let now = Instant::now();
     let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
     let world = World {
         id,
         node: Arc::clone(node),
-        machine,
+        core,
         cluster: cluster.transpose()?.map(Box::new),
         ready: Vec::new(),
         link_events: Vec::new(),
-        shards: Shards::new(node.layout, id, token_key, shards),
-        links: CoreLinks::new(id, node.layout.core_count),
-        parking: Parking::new(node.config.waiting_limit, waiting.clone()),
-        claimed: Default::default(),
-        waiting,
         kept: Default::default(),
         unread: unread.clone(),
-        effort,
-        held: Held::default(),
         io,
         settings: node.config.clone(),
         paused: None,
@@ -606,35 +585,54 @@ fn build_core(
     Ok(Runtime { world, server: Server::new(ring, unread) })
 }
 
-fn open_shard(
+/// The state machine of a core with these stores.
+fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
+    let config = &node.config;
+    let shards = ShardOptions {
+        token_key: node.token_keys.current().clone(),
+        durability: config.durability,
+        value_bytes_max: config.max_value,
+        longest_value: Arc::clone(&node.longest_value),
+    };
+    let mut core = Core::new(Setup {
+        id,
+        layout: node.layout,
+        stores,
+        shards,
+        waiting_bytes_max: config.waiting_limit,
+        clock: Rc::new(SystemClock),
+        replication: node.cluster.as_ref().map(|_| ClusterNode::replication(&config.cluster)),
+    });
+    core.replicate(|machine, _| machine.set_trace_sample(config.cluster.trace_sample));
+    for shard in core.shards.iter_mut() {
+        node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
+        if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
+            shard.set_changes(followed.open(shard.index(), bytes));
+        }
+    }
+    core
+}
+
+fn open_store(
     index: u16,
     node: &Node,
     registry: &Registry,
     data: Option<&Data>,
     io: &IoPort,
-) -> Result<Shard, OpenError> {
+) -> Result<Box<dyn Storage>, OpenError> {
     let count = node.layout.shard_count;
     let config = &node.config;
     let token_key = node.token_keys.current().clone();
     let options = Options {
         range: ShardRange::new(index, count),
-        token_key: token_key.clone(),
+        token_key,
         disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
         memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
         eviction: config.eviction,
         tombstones: if node.cluster.is_some() { Tombstones::Keep } else { Tombstones::Drop },
         seed: node.started_wall.as_millis() ^ u64::from(index),
     };
-    let storage = registry
-        .open(&config.storage, &options)
-        .map_err(|error| OpenError::Storage(describe(&error)))?;
-    let longest_value = Arc::clone(&node.longest_value);
-    let values = (config.max_value, longest_value);
-    let mut shard = Shard::new(index, count, storage, config.durability, token_key, values);
-    if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
-        shard.set_changes(followed.open(index, bytes));
-    }
-    Ok(shard)
+    registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))
 }
 
 /// Looks up the configured backend.

@@ -174,20 +174,20 @@ fn apply(core: &mut Runtime, changes: &NewValues) {
         (settings.max_memory, settings.eviction, settings.durability);
     if durability != Durability::Commit
         && let Some(cluster) = &core.world.node.cluster
-        && core.world.shards.have_logs()
+        && core.world.core.shards.have_logs()
         && let Err(error) = cluster.note_unsettled()
     {
         tracing::error!(%error, "a kill of this node would not be found");
     }
-    if let Some(machine) = &mut core.world.machine {
+    if let Some(machine) = &mut core.world.core.machine {
         machine.set_trace_sample(core.world.settings.cluster.trace_sample);
     }
     core.world.turns.set_spike_min(core.world.settings.latency_threshold);
-    for shard in core.world.shards.iter_mut() {
+    for shard in core.world.core.shards.iter_mut() {
         shard.set_durability(durability);
     }
     if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
-        for shard in core.world.shards.iter_mut() {
+        for shard in core.world.core.shards.iter_mut() {
             shard.set_memory_limit(limit, eviction);
         }
     }

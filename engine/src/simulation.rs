@@ -4,11 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicUsize;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crossbeam_channel::TrySendError;
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::member::State;
 use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, Standing};
@@ -17,24 +16,24 @@ use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};
 use gridkv_cluster::{
-    HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+    Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
-use crate::core::account::Account;
+use crate::core::clock::ManualClock;
 use crate::core::commands::table::command_of;
 use crate::core::equivalent::{self, Words};
 use crate::core::error::Error;
-use crate::core::forward::{About, CoreLinks};
+use crate::core::forward;
 use crate::core::job::{Access, Job};
-use crate::core::replication::{Incoming, Machine, Output, Parts, Place};
+use crate::core::machine::{self, CoreOutput};
+use crate::core::replication::{Machine, Output, Parts, Place};
 use crate::core::reply_to::{Asker, LinkId, Part, Waiter};
-use crate::core::request::Request;
-use crate::core::shard::{Condition, Expiry, SetOptions, Shard};
+use crate::core::request::About;
+use crate::core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
 use crate::core::shards::{Layout, Shards};
-use crate::runtime::mailbox::Message;
 
 /// Longest value, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -180,21 +179,16 @@ pub struct Peer {
 }
 
 /// A message from one core to another.
-pub struct Mail(Message);
+pub struct Mail(forward::Mail);
 
 /// Results of calls that have ended.
 type Ended = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
 
 /// A core.
 pub struct Core {
-    shards: Shards,
-    machine: Machine,
-    links: CoreLinks,
-    waiting: Account,
+    core: machine::Core,
     ended: Ended,
     effects: VecDeque<Effect>,
-    layout: Layout,
-    own: usize,
 }
 
 impl Core {
@@ -203,142 +197,143 @@ impl Core {
     pub fn new(setup: Setup) -> Self {
         let Setup { config, token_key, shard_count, core_count, core, stores, .. } = setup;
         let layout = Layout { shard_count, core_count };
-        let longest = Arc::new(AtomicUsize::new(0));
-        let shards = layout.shards_of(core).zip(stores).map(|(index, store)| {
-            let values = (VALUE_BYTES_MAX, Arc::clone(&longest));
-            Shard::new(index, shard_count, store, setup.durability, token_key.clone(), values)
-        });
-        let shards: Vec<Shard> = shards.collect();
-        let resume_after = shards.iter().map(Shard::resume_after).max().unwrap_or_default();
-        let mut clock = HybridClock::new(NodeId(0), resume_after.timestamp, config.drift_max);
-        clock.pass(resume_after.timestamp);
-        let waiting = Account::default();
-        let parts = Parts {
+        let shards = ShardOptions {
+            token_key,
+            durability: setup.durability,
+            value_bytes_max: VALUE_BYTES_MAX,
+            longest_value: Arc::default(),
+        };
+        let replication = Some(Parts {
             config,
-            clock,
             sync_log_bytes: setup.sync_log_bytes,
             seed: setup.seed,
             repair_interval: setup.repair_interval,
             section_slots: setup.section_slots,
             move_rate: None,
-            shards: shards.iter().map(Shard::range).collect(),
-            opened_at: resume_after.timestamp,
-            waiting: waiting.clone(),
-        };
-        Self {
-            shards: Shards::new(layout, core, token_key, shards),
-            machine: Machine::new(parts),
-            links: CoreLinks::new(core, core_count),
-            waiting,
-            ended: Ended::default(),
-            effects: VecDeque::new(),
+        });
+        let clock = Rc::new(ManualClock::default());
+        let setup = machine::Setup {
+            id: core,
             layout,
-            own: core,
-        }
+            stores,
+            shards,
+            waiting_bytes_max: usize::MAX,
+            clock,
+            replication,
+        };
+        Self { core: machine::Core::new(setup), ended: Ended::default(), effects: VecDeque::new() }
+    }
+
+    fn machine(&self) -> &Machine {
+        self.core.machine.as_ref().expect("a simulated node is in a cluster")
+    }
+
+    fn tell<T>(&mut self, event: impl FnOnce(&mut Machine, &mut Shards) -> T) -> T {
+        self.core.replicate(event).expect("a simulated node is in a cluster")
     }
 
     /// The latest state of the cluster.
     #[must_use]
     pub fn state(&self) -> Option<&State> {
-        self.machine.state()
+        self.machine().state()
     }
 
     /// Its coordinator, for its counters.
     #[must_use]
     pub fn coordinator(&self) -> &Coordinator {
-        self.machine.coordinator()
+        self.machine().coordinator()
     }
 
     /// The progress of its comparisons with each peer.
     #[must_use]
     pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
-        self.machine.compared(now)
+        self.machine().compared(now)
     }
 
     /// The counters of its comparisons.
     #[must_use]
     pub fn comparison_stats(&self) -> Stats {
-        self.machine.comparison_stats()
+        self.machine().comparison_stats()
     }
 
     /// Starts to compare all copies with all peers.
     pub fn compare_all(&mut self, now: Instant) {
-        self.machine.compare_all(now);
+        self.tell(|it, _| it.compare_all(now));
     }
 
     /// The standing of its copies.
     #[must_use]
     pub fn standing(&self) -> Standing {
-        self.machine.standing()
+        self.machine().standing()
     }
 
     /// Whether nothing waits here, neither requests nor answers.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.machine.is_settled() && self.shards.iter().all(Shard::is_settled)
+        self.core.is_settled()
     }
 
     /// The number of commands that were handed to other nodes.
     #[must_use]
     pub fn handed_count(&self) -> u64 {
-        self.machine.handed_count()
+        self.machine().handed_count()
     }
 
     /// The number of promises that its replicas keep by key.
     #[must_use]
     pub fn promise_count(&self) -> usize {
-        self.shards.iter().map(Shard::promise_count).sum()
+        self.core.shards.iter().map(Shard::promise_count).sum()
     }
 
     /// The numbers of messages that wait for a store, and of answers that wait for a log.
     #[must_use]
     pub fn held_counts(&self) -> (usize, usize) {
-        let counts = self.shards.iter().map(Shard::held_counts);
+        let counts = self.core.shards.iter().map(Shard::held_counts);
         counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
     }
 
     /// The latest version of each of its shards.
     pub fn latest(&self) -> impl Iterator<Item = (u16, Version)> {
-        self.shards.iter().map(|shard| (shard.index(), shard.resume_after()))
+        self.core.shards.iter().map(|shard| (shard.index(), shard.resume_after()))
     }
 
     /// The versions up to which a peer's shards are durable, as the peer has reported them to this
     /// core.
     pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
-        self.machine.marks_of(peer)
+        self.machine().marks_of(peer)
     }
 
     /// Whether the log of a shard has failed.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.shards.iter().any(Shard::has_failed)
+        self.core.shards.iter().any(Shard::has_failed)
     }
 
     /// The store of a token of this core.
     pub fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
-        self.shards.of(token).store_mut()
+        self.core.shards.of(token).store_mut()
     }
 
     /// The stores of its shards, with the numbers of the shards.
     pub fn stores_mut(&mut self) -> impl Iterator<Item = (u16, &mut dyn Storage)> {
-        self.shards.iter_mut().map(|shard| (shard.index(), shard.store_mut()))
+        self.core.shards.iter_mut().map(|shard| (shard.index(), shard.store_mut()))
     }
 
     /// Makes all later writes newer than `cut`, as for a backup.
     pub fn pass(&mut self, cut: Timestamp) {
-        self.shards.iter_mut().for_each(|shard| shard.pass(cut));
-        self.machine.pass(cut);
+        self.core.shards.iter_mut().for_each(|shard| shard.pass(cut));
+        self.tell(|it, _| it.pass(cut));
     }
 
     /// Whether a token belongs to this core.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
-        self.shards.owns(token)
+        self.core.shards.owns(token)
     }
 
     /// A version for a write of the node itself.
     pub fn tick(&mut self, now: Now) -> Version {
-        self.machine.tick(now)
+        self.tell(|it, _| it.tick(now))
     }
 
     /// Starts a request of a client of this core for one key, which may belong to another core. Returns
@@ -351,45 +346,36 @@ impl Core {
     pub fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
         let command = command_of(words[0], || None).expect("it is a command");
         assert!(command.can_be_handed_over(words.len()), "it is about one key");
-        let token = self.shards.token_key().token(words[command.key_of_part()]);
+        let token = self.core.shards.token_key().token(words[command.key_of_part()]);
         let waiter = Waiter { connection: 0, sequence: tag };
         let about = About { command, protocol: Protocol::Resp3, token, level };
-        if self.shards.owns(token) {
-            let asker = Asker::Client(waiter);
-            self.machine.ask(incoming(&self.waiting, asker, about, words));
-            return true;
-        }
-        let core = self.layout.core_of(token);
-        let has_room = self.links.has_room(core);
+        let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
-            self.links.request(core, waiter, about, words);
+            assert!(self.core.run(about, words, Asker::Client(waiter), &mut Vec::new()).is_none());
         }
         has_room
     }
 
     /// Starts a call of the API for a key of this core.
     pub fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
-        let token = self.shards.token_key().token(key);
+        let token = self.core.shards.token_key().token(key);
         let call = SimulatedCall {
             tag,
             key: key.to_vec(),
-            tokens: [token],
+            token,
             call,
             level,
             found: None,
             version: Version::ZERO,
             ended: Arc::clone(&self.ended),
         };
-        self.machine.ask(Incoming::job(Box::new(call)));
+        self.core.start(Box::new(call));
     }
 
     /// Posts messages to other cores. `post` returns a message for which there is no room. Returns
     /// whether that happened.
     pub fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Result<(), Mail>) -> bool {
-        self.links.post(|core, message| {
-            assert_ne!(core, self.own, "nothing is posted to oneself");
-            post(core, Mail(message)).map_err(|mail| TrySendError::Full(mail.0))
-        })
+        self.core.post(|core, mail| post(core, Mail(mail)).err().map(|mail| mail.0))
     }
 
     /// Handles a message of another core.
@@ -399,44 +385,42 @@ impl Core {
     /// When the message has a kind that is not simulated.
     pub fn take(&mut self, now: Now, mail: Mail) {
         match mail.0 {
-            Message::Requests(mut batch) => {
-                let serve = |core: &mut Self, asker, about, arguments: &[&[u8]]| {
-                    core.machine.ask(incoming(&core.waiting, asker, about, arguments));
-                    true
-                };
-                batch.for_each(self, |core, tokens| core.shards.prefetch(tokens), serve);
+            forward::Mail::Requests(mut batch) => {
+                while batch.count() > 0 {
+                    self.core.serve(&mut batch);
+                }
             }
-            Message::Answers(batch) => {
-                for (waiter, part, bytes) in self.links.take_answers(&batch) {
+            forward::Mail::Answers(batch) => {
+                for (waiter, part, bytes) in self.core.take_answers(&batch) {
                     self.effects.push_back(replied(waiter, part, bytes.to_vec()));
                 }
             }
-            _ => unreachable!("cores post nothing else"),
+            forward::Mail::Steps(steps) => self.core.take_steps(steps),
         }
         self.turn_machine(now);
     }
 
     /// Sets the state of the cluster.
     pub fn on_state(&mut self, now: Now, state: State) {
-        self.machine.on_state(now, &mut self.shards, state);
+        self.tell(|it, shards| it.on_state(now, shards, state));
         self.drain();
     }
 
     /// Sets the peers that messages cannot reach.
     pub fn on_links(&mut self, now: Now, failing: BTreeSet<NodeId>) {
-        self.machine.on_links(now, &mut self.shards, failing.clone(), failing);
+        self.tell(|it, shards| it.on_links(now, shards, failing.clone(), failing));
         self.drain();
     }
 
     /// Called when a peer will not answer its messages any more.
     pub fn on_lost(&mut self, now: Now, node: NodeId) {
-        self.machine.on_lost(now, &mut self.shards, node);
+        self.tell(|it, shards| it.on_lost(now, shards, node));
         self.drain();
     }
 
     /// Called when a command could not be sent.
     pub fn on_unsent(&mut self, now: Now, id: u64) {
-        self.machine.on_unsent(now, &mut self.shards, id);
+        self.tell(|it, shards| it.on_unsent(now, shards, id));
         self.drain();
     }
 
@@ -451,9 +435,9 @@ impl Core {
         (from, link, remote): (NodeId, u32, WallTime),
         body: &[u8],
     ) -> Result<(), DecodeError> {
-        self.machine.on_heard(now, from, remote);
+        self.tell(|it, _| it.on_heard(now, from, remote));
         let way = (from, LinkId(link));
-        let result = self.machine.on_messages(now, &mut self.shards, way, body);
+        let result = self.tell(|it, shards| it.on_messages(now, shards, way, body));
         self.drain();
         result.map(drop)
     }
@@ -464,7 +448,7 @@ impl Core {
     ///
     /// The error in the commands.
     pub fn on_commands(&mut self, now: Now, link: u32, body: &[u8]) -> Result<(), &'static str> {
-        let result = self.machine.on_commands(now, &mut self.shards, LinkId(link), body);
+        let result = self.tell(|it, shards| it.on_commands(now, shards, LinkId(link), body));
         self.drain();
         result.map(drop)
     }
@@ -480,7 +464,7 @@ impl Core {
         from: NodeId,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let result = self.machine.on_command_replies(now, &mut self.shards, from, body);
+        let result = self.tell(|it, shards| it.on_command_replies(now, shards, from, body));
         self.drain();
         result.map(drop)
     }
@@ -488,45 +472,33 @@ impl Core {
     /// The number of tombstones in its stores, including expired records.
     #[must_use]
     pub fn tombstone_count(&self) -> u64 {
-        self.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
+        self.core.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
     }
 
     /// Accepts no writes until the next state of the cluster. Returns whether there are records,
     /// and the latest timestamp.
     pub fn survey(&mut self) -> Survey {
-        self.machine.survey(&self.shards)
+        self.tell(|it, shards| it.survey(shards))
     }
 
     /// Does the work that is due, and gives the stores their turn. Called after all other events.
     pub fn turn(&mut self, now: Now) {
-        self.shards.set_now(now.wall);
+        self.core.shards.set_now(now.wall);
         self.turn_machine(now);
-        if let Some(until) = self.machine.ended_until(now) {
-            self.shards.collect_expired(EXPIRY_BUDGET, until);
-        }
-        self.shards.turn(now.at);
-        while let Some((wait, result)) = self.shards.poll_ready() {
-            let is_its = self.machine.on_ready(now, &mut self.shards, wait, &result);
-            if !is_its {
-                self.shards.release(wait);
-            }
-            self.drain();
-        }
-        self.machine.settle(now, &mut self.shards);
-        self.drain();
+        self.core.collect_expired(now, EXPIRY_BUDGET);
+        self.core.turn(now);
         self.turn_machine(now);
     }
 
     /// Tells the time to the shards, for events before the next turn.
     pub fn set_now(&mut self, now: Now) {
-        self.shards.set_now(now.wall);
+        self.core.shards.set_now(now.wall);
     }
 
     /// When to call [`Core::turn`], if no event comes before. The needs of disks are not included.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let stores = self.shards.iter().filter_map(Shard::turn_due_at).min();
-        self.machine.poll_timeout().into_iter().chain(stores).min()
+        self.core.poll_timeout()
     }
 
     /// The next action for the driver.
@@ -535,14 +507,22 @@ impl Core {
     }
 
     fn turn_machine(&mut self, now: Now) {
-        while self.machine.turn(now, &mut self.shards) {
+        while self.tell(|it, shards| it.turn(now, shards)) {
             self.drain();
         }
         self.drain();
     }
 
     fn drain(&mut self) {
-        while let Some(output) = self.machine.poll_output() {
+        while let Some(output) = self.core.poll_output() {
+            let output = match output {
+                CoreOutput::Cluster(output) => output,
+                CoreOutput::Part(waiter, part, bytes) => {
+                    self.effects.push_back(replied(waiter, part, bytes));
+                    continue;
+                }
+                _ => unreachable!("replicated keys change one by one"),
+            };
             let effect = match output {
                 Output::Ask { to, ask, mutation } => Effect::Ask { to: peer(to), ask, mutation },
                 Output::Answer { link, reply, record } => {
@@ -552,24 +532,10 @@ impl Core {
                 Output::CommandReply { link, entry } => {
                     Effect::CommandReply { link: link.0, entry }
                 }
-                Output::Reply { asker: Asker::Client(waiter), part, bytes } => {
-                    replied(waiter, part, bytes)
-                }
-                Output::Reply { asker: Asker::Core { core, id }, part, bytes } => {
-                    self.links.answer(core, id, part, &bytes);
-                    continue;
-                }
-                Output::Reply { asker: Asker::Peer { .. }, .. } => {
-                    unreachable!("peers are answered over links")
-                }
                 Output::Whole { .. } => Effect::Whole,
                 Output::Filled(filled) => Effect::Filled(filled),
                 Output::Settled(settled) => Effect::Settled(settled),
                 Output::Doubted(store) => Effect::Doubted(store),
-                Output::Finished { job, end } => {
-                    job.finish(end);
-                    continue;
-                }
                 Output::Traced(_) => continue,
             };
             self.effects.push_back(effect);
@@ -578,11 +544,6 @@ impl Core {
         let ended = ended.drain(..).map(|(tag, result)| Effect::Called { tag, result });
         self.effects.extend(ended);
     }
-}
-
-fn incoming(waiting: &Account, asker: Asker, about: About, arguments: &[&[u8]]) -> Incoming {
-    let About { command, protocol, token, level } = about;
-    Incoming::request(Request::new(waiting, asker, command, protocol, token, arguments), level)
 }
 
 fn replied(waiter: Waiter, part: Part, bytes: Vec<u8>) -> Effect {
@@ -604,7 +565,7 @@ fn peer(place: Place) -> Peer {
 struct SimulatedCall {
     tag: u64,
     key: Vec<u8>,
-    tokens: [Token; 1],
+    token: Token,
     call: Call,
     level: Level,
     found: Option<Result<Option<Vec<u8>>, Error>>,
@@ -629,8 +590,8 @@ impl Job for SimulatedCall {
         self.level
     }
 
-    fn tokens(&self) -> &[Token] {
-        &self.tokens
+    fn token(&self) -> Option<Token> {
+        Some(self.token)
     }
 
     fn can_wait(&self) -> bool {
@@ -638,7 +599,7 @@ impl Job for SimulatedCall {
     }
 
     fn run(&mut self, shards: &mut Shards) {
-        let shard = shards.of(self.tokens[0]);
+        let shard = shards.of(self.token);
         self.found = Some(match &self.call {
             Call::Get => shard.get(&self.key).map(|value| value.map(<[u8]>::to_vec)),
             Call::Set { value, expires_at } => {

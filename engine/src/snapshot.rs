@@ -38,13 +38,13 @@ use gridkv_cluster::{Slot, Timestamp, WallTime};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
 use crate::core::error::Error;
-use crate::core::job::Tokens;
 use crate::core::shard::Shard;
 use crate::core::shards::Shards;
 use crate::data::Data;
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::{Runtime, wall_time};
+use crate::runtime::Runtime;
+use crate::runtime::clock::wall_time;
 
 /// Longest wait for the wall clock: it passes the cut within a millisecond, unless it was set back.
 const WALL_LIMIT: Duration = Duration::from_millis(20);
@@ -381,8 +381,8 @@ impl Leader {
             std::thread::sleep(Duration::from_micros(200));
         }
         let pass = move |core: &mut Runtime| {
-            core.world.shards.iter_mut().for_each(|shard| shard.pass(cut));
-            if let Some(machine) = &mut core.world.machine {
+            core.world.core.shards.iter_mut().for_each(|shard| shard.pass(cut));
+            if let Some(machine) = &mut core.world.core.machine {
                 machine.pass(cut);
             }
         };
@@ -428,7 +428,7 @@ async fn roll(handle: &Handle, core: usize) -> Result<Rolled, Error> {
         let files = shards.iter_mut().map(Shard::settled_files).collect();
         Ok(Rolled { files, record_count })
     };
-    handle.again_on(core, Tokens::new(), work).await
+    handle.again_on(core, work).await
 }
 
 /// The cores whose shards keep their files.

@@ -15,8 +15,8 @@ use crate::cluster::status::Status;
 use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::metrics::Totals;
+use crate::runtime::clock::wall_time;
 use crate::runtime::latencies::{Taken, Times};
-use crate::runtime::wall_time;
 use crate::server::commands::latency::taken;
 
 /// Interval between samples.

@@ -15,7 +15,7 @@ use gridkv_cluster::Timestamp;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 
 use crate::handle::Handle;
-use crate::runtime::wall_time;
+use crate::runtime::clock::wall_time;
 use crate::snapshot::start;
 
 /// Time within which all members must be asked.

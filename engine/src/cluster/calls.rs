@@ -20,12 +20,13 @@ use super::control::{CONTROL_CORE, Control, Desk};
 use super::link::Target;
 use super::{Told, backup};
 use crate::core::error::Error;
+use crate::core::machine::Core;
 use crate::core::reply_to::LinkId;
 use crate::handle::Handle;
 use crate::node::Node;
+use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::Urgency;
-use crate::runtime::{Runtime, World};
 use crate::walk::{ordered, step_own};
 
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -69,7 +70,7 @@ impl Handle {
     /// The state of the cluster, as the control core knows it.
     pub(crate) async fn told(&self) -> Result<Told, Error> {
         let told = self.on_core(CONTROL_CORE, |core| {
-            core.world.machine.as_ref().and_then(|machine| machine.state().cloned())
+            core.world.core.machine.as_ref().and_then(|machine| machine.state().cloned())
         });
         told.await?.ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
     }
@@ -105,7 +106,7 @@ impl Handle {
         let (sender, receiver) = oneshot::async_channel();
         let start = move |core: &mut Runtime| {
             let now = core.world.time();
-            let version = core.world.machine.as_mut()?.tick(now);
+            let version = core.world.core.machine.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
             // The receiver may have been dropped.
             core.wish(change, Box::new(move |result| drop(sender.send(result))));
@@ -194,7 +195,7 @@ impl Control {
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
         let serves = |core: &mut Runtime| {
-            core.world.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
+            core.world.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
         };
         match handle.on_all_cores(serves).await {
             Ok(serve) if serve.iter().all(|it| *it) => {}
@@ -212,7 +213,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |core: &mut Runtime| {
-                let machine = core.world.machine.as_ref();
+                let machine = core.world.core.machine.as_ref();
                 machine.is_some_and(|machine| machine.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
@@ -266,7 +267,7 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
         let latest = Arc::clone(&latest);
         let work = move |core: &mut Runtime| {
             use std::sync::atomic::Ordering;
-            let World { machine: Some(machine), shards, .. } = &mut core.world else { return };
+            let Core { machine: Some(machine), shards, .. } = &mut core.world.core else { return };
             let survey = machine.survey(shards);
             is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
             latest.fetch_max(survey.latest, Ordering::AcqRel);

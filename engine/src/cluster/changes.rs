@@ -73,7 +73,7 @@ impl Handle {
         if order == Order::Repair {
             let compare = |core: &mut Runtime| {
                 let now = core.world.instant();
-                core.world.machine.iter_mut().for_each(|machine| machine.compare_all(now));
+                core.world.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
             };
             self.on_all_cores(compare).await?;
             return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
@@ -143,7 +143,7 @@ fn done(order: &Order, member_count: usize) -> String {
 /// The change of the topology for an order, or the reason why it is not possible.
 fn change_of(core: &Runtime, order: &Order) -> Result<Change, String> {
     let change = find_change(core, order)?;
-    let state = core.world.machine.as_ref().and_then(|machine| machine.state());
+    let state = core.world.core.machine.as_ref().and_then(|machine| machine.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(

@@ -23,7 +23,7 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Runtime::drain_machine`], which runs after each event, carries out the outputs of the
+//! - Only [`Runtime::drain`], which runs after each event, carries out the outputs of the
 //!   machine. Nothing in here blocks.
 
 mod arrivals;

@@ -1,21 +1,15 @@
 //! Carries out the outputs of a core's machine.
 
-use std::collections::VecDeque;
-
 use gridkv_cluster::{NodeId, Now};
-use gridkv_storage::ReadError;
 
 use super::control;
 use crate::core::replication::{Machine, Output};
-use crate::core::reply_to::{Asker, Part};
-use crate::core::shard::Shard;
 use crate::core::shards::Shards;
-use crate::core::wait::Wait;
-use crate::runtime::{Runtime, World};
+use crate::runtime::Runtime;
 
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
-enum Undelivered {
+pub(crate) enum Undelivered {
     To(NodeId),
     Command(u64),
 }
@@ -46,53 +40,14 @@ impl Runtime {
         now: Now,
         tell: impl FnOnce(&mut Machine, &mut Shards) -> T,
     ) -> Option<T> {
-        let machine = self.world.machine.as_mut()?;
-        let told = tell(machine, &mut self.world.shards);
-        self.drain_machine(now);
-        Some(told)
-    }
-
-    /// Handles a ticket of a store that is ready. Returns whether the machine has waited for it.
-    pub(crate) fn on_replica_ready(&mut self, wait: Wait, result: &Result<(), ReadError>) -> bool {
-        if !self.world.is_replicated() {
-            return false;
-        }
-        let now = self.world.time();
-        let is_its =
-            self.tell_machine(now, |machine, shards| machine.on_ready(now, shards, wait, result));
-        is_its.unwrap_or(false)
-    }
-
-    /// Lets durable answers leave. Returns whether there were any.
-    pub(crate) fn settle_replicas(&mut self) -> bool {
-        let is_settled = self.world.shards.iter().all(Shard::is_settled);
-        if is_settled || !self.world.is_replicated() {
-            return false;
-        }
-        let now = self.world.time();
-        self.tell_machine(now, |machine, shards| machine.settle(now, shards)).unwrap_or(false)
-    }
-
-    /// Carries out the outputs of the machine, in order.
-    fn drain_machine(&mut self, now: Now) {
-        let mut undelivered = VecDeque::new();
-        loop {
-            while let Some(output) = self.world.machine.as_mut().and_then(|it| it.poll_output()) {
-                let failed = self.perform(output);
-                undelivered.extend(failed.filter(|it| !undelivered.contains(it)));
-            }
-            let World { machine: Some(machine), shards, .. } = &mut self.world else { return };
-            match undelivered.pop_front() {
-                None => return,
-                Some(Undelivered::To(node)) => machine.on_lost(now, shards, node),
-                Some(Undelivered::Command(id)) => machine.on_unsent(now, shards, id),
-            }
-        }
+        let result = self.world.core.replicate(tell);
+        self.drain(now);
+        result
     }
 
     /// Carries out one output. Returns a message that could not be sent, which the machine is told
     /// after all outputs.
-    fn perform(&mut self, output: Output) -> Option<Undelivered> {
+    pub(crate) fn perform(&mut self, output: Output) -> Option<Undelivered> {
         let cluster = self.world.cluster.as_mut().expect("the node is in a cluster");
         match output {
             Output::Ask { to, ask, mutation } => {
@@ -107,8 +62,6 @@ impl Runtime {
                 cluster.links.reply(link, reply, record.as_deref().unwrap_or_default());
             }
             Output::CommandReply { link, entry } => cluster.links.reply_command(link, &entry),
-            Output::Reply { asker, part, bytes } => self.answer(asker, part, &bytes),
-            Output::Finished { job, end } => job.finish(end),
             Output::Traced(span) => self.note_span(&span),
             Output::Filled(filled) => {
                 // Repeated if the mailbox is full.
@@ -140,15 +93,5 @@ impl Runtime {
             }
         }
         None
-    }
-
-    /// Sends the answer to a part of a request to a client of this core, or to another core.
-    pub(crate) fn answer(&mut self, asker: Asker, part: Part, bytes: &[u8]) {
-        let Self { world, server } = self;
-        match asker {
-            Asker::Client(waiter) => server.deliver(world, waiter, part, bytes),
-            Asker::Core { core, id } => world.links.answer(core, id, part, bytes),
-            Asker::Peer { .. } => unreachable!("its replies go through the cluster's links"),
-        }
     }
 }

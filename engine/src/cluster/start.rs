@@ -12,9 +12,7 @@ use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::agreement::{self, Agreement, Forming, Own};
 use gridkv_cluster::topology::endpoint::Endpoint;
-use gridkv_cluster::{
-    HybridClock, Instant, NodeId, Now, ShardRange, TokenKey, Version, WallTime, member,
-};
+use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::directory::{Directory, TOPOLOGY};
@@ -28,8 +26,7 @@ use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
 use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
 use crate::config::{ClusterConfig, Config};
-use crate::core::account::Account;
-use crate::core::replication::{self, Machine};
+use crate::core::replication;
 use crate::error::OpenError;
 
 #[cfg(feature = "otlp")]
@@ -256,29 +253,16 @@ impl ClusterNode {
         Ok(cluster)
     }
 
-    /// Creates the machine of a core. Bytes that wait are counted in `waiting`.
-    pub(crate) fn machine(
-        &self,
-        options: &ClusterConfig,
-        shards: Vec<ShardRange>,
-        resume_after: Version,
-        waiting: Account,
-    ) -> Machine {
-        let clock = HybridClock::new(NodeId(0), resume_after.timestamp, options.clock_drift_max);
-        let mut machine = Machine::new(replication::Parts {
+    /// The settings of a core's replication.
+    pub(crate) fn replication(options: &ClusterConfig) -> replication::Parts {
+        replication::Parts {
             config: coordinator_config(options),
-            clock,
             sync_log_bytes: options.sync_log_bytes,
             seed: number(&random()),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
             move_rate: options.move_rate,
-            shards,
-            opened_at: resume_after.timestamp,
-            waiting,
-        });
-        machine.set_trace_sample(options.trace_sample);
-        machine
+        }
     }
 
     /// Gives the address back. The cores have ended, and a handle may keep this for long.
@@ -338,7 +322,7 @@ impl ClusterNode {
                     "is damaged, or of another version: restore it, or let the node join anew";
                 wrong("data", &format!("{path} {problem}"))
             })?;
-        let now = Now { at: Instant::ZERO, wall: crate::runtime::wall_time() };
+        let now = Now { at: Instant::ZERO, wall: crate::runtime::clock::wall_time() };
         let parts = Parts {
             member: member::Member::new(
                 now,

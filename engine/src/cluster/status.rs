@@ -18,7 +18,7 @@ use super::face::Leaders;
 use super::peers::{PeerFigures, Traffic};
 use crate::core::error::Error;
 use crate::handle::Handle;
-use crate::runtime::{Runtime, World};
+use crate::runtime::Runtime;
 
 /// One member, as this node sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -361,7 +361,7 @@ const fn state_name(state: State) -> &'static str {
 }
 
 fn core_status(core: &mut Runtime) -> CoreStatus {
-    let shards = core.world.shards.iter().map(|shard| {
+    let shards = core.world.core.shards.iter().map(|shard| {
         let stats = shard.stats();
         ShardStatus {
             shard: shard.index(),
@@ -386,7 +386,7 @@ fn core_status(core: &mut Runtime) -> CoreStatus {
         lacking: 0,
         now: core.world.instant(),
     };
-    let World { machine: Some(machine), cluster: Some(cluster), .. } = &core.world else {
+    let (Some(machine), Some(cluster)) = (&core.world.core.machine, &core.world.cluster) else {
         return status;
     };
     let coordinator = machine.coordinator();
@@ -420,7 +420,7 @@ fn control_status(core: &mut Runtime) -> Option<ControlStatus> {
     let told = control.member.state().cloned();
     let now = core.world.instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = core.world.machine.as_ref().map(|machine| machine.heard());
+    let heard = core.world.core.machine.as_ref().map(|machine| machine.heard());
     Some(ControlStatus {
         leaders: told.as_ref().zip(heard).map(|(told, heard)| Leaders::new(told, heard)),
         told,

@@ -236,7 +236,7 @@ impl Runtime {
             return;
         }
         let now = self.world.time();
-        let own = self.world.shards.ends();
+        let own = self.world.core.shards.ends();
         if let Some(store) = self.world.node.cluster.as_ref().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
@@ -249,10 +249,10 @@ impl Runtime {
     /// Computes tokens with the cluster's key from now on. A node that joins has served no keys
     /// before.
     fn take_token_key(&mut self, token_key: &TokenKey) {
-        if token_key == self.world.shards.token_key() {
+        if token_key == self.world.core.shards.token_key() {
             return;
         }
-        if !self.world.shards.rekey(token_key) {
+        if !self.world.core.shards.rekey(token_key) {
             tracing::error!(
                 "the node holds keys from before it joined the cluster: it stops, and places them \
                  with the cluster's token key when it is started again"

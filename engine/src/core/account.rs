@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::clock::Clock;
+
 /// One connection may keep one part in this many of what all clients of a core may keep, and all connections of a
 /// user with restricted rights one part in [`USER_PART`]: so none can leave the others without room.
 const CONNECTION_PART: usize = 8;
@@ -56,8 +58,11 @@ impl Account {
 
 /// Bytes that a core has handled for others since it last looked up: those of requests, replies and values. Beyond
 /// [`Effort::TURN`] it turns to other work, and goes on later.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Effort(Account);
+#[derive(Clone, Debug)]
+pub(crate) struct Effort {
+    spent: Account,
+    clock: Rc<dyn Clock>,
+}
 
 impl Effort {
     /// Some milliseconds of work.
@@ -65,24 +70,38 @@ impl Effort {
     /// What any request counts, besides its bytes.
     pub(crate) const REQUEST: usize = 4 << 10;
 
+    pub(crate) fn new(clock: Rc<dyn Clock>) -> Self {
+        Self { spent: Account::default(), clock }
+    }
+
+    pub(crate) fn clock(&self) -> &Rc<dyn Clock> {
+        &self.clock
+    }
+
+    /// Adds the time since `begun_at`, a reading of [`Clock::monotonic`].
+    pub(crate) fn add_since(&self, begun_at: Duration) {
+        self.add_time(self.clock.monotonic().saturating_sub(begun_at));
+    }
+
+    /// Adds bytes that were copied or read.
     #[inline]
     pub(crate) fn add(&self, bytes: usize) {
-        self.0.add(bytes);
+        self.spent.add(bytes);
     }
 
     /// Adds work that was timed: a byte takes about a nanosecond.
     pub(crate) fn add_time(&self, took: Duration) {
-        self.0.add(usize::try_from(took.as_nanos()).unwrap_or(usize::MAX));
+        self.spent.add(usize::try_from(took.as_nanos()).unwrap_or(usize::MAX));
     }
 
     #[inline]
     pub(crate) fn is_spent(&self) -> bool {
-        self.0.bytes() >= Self::TURN
+        self.spent.bytes() >= Self::TURN
     }
 
     /// Begins to count anew.
     pub(crate) fn renew(&self) {
-        self.0.replace(self.0.bytes(), 0);
+        self.spent.replace(self.spent.bytes(), 0);
     }
 }
 
@@ -201,11 +220,6 @@ impl Share {
         }
         Ok(())
     }
-
-    /// The bytes as they count for all clients.
-    pub(crate) fn into_weight(self) -> Weight {
-        self.all
-    }
 }
 
 #[cfg(test)]
@@ -255,7 +269,7 @@ mod tests {
 
     #[test]
     fn effort_is_spent_until_it_is_renewed() {
-        let effort = Effort::default();
+        let effort = Effort::new(Rc::new(crate::core::clock::ManualClock::default()));
         effort.add(Effort::TURN - 1_000_000);
         assert!(!effort.is_spent());
         effort.add_time(Duration::from_millis(1));

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use gridkv_storage::LogPosition;
 
 use super::job::Job;
+use super::locks::BranchId;
 use super::reply_to::{Asker, Part};
 use super::wait::{Hold, Holds};
 
@@ -26,6 +27,7 @@ pub(crate) struct HeldAnswers {
     bytes: Vec<u8>,
     /// Jobs, each with the other holds that it waits for.
     pub(crate) jobs: Vec<(Box<dyn Job>, Holds)>,
+    pub(crate) branches: Vec<BranchId>,
 }
 
 impl HeldAnswers {
@@ -42,13 +44,13 @@ impl HeldAnswers {
 
 /// All held answers of one core.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct CommitQueue {
     batches: BTreeMap<Hold, HeldAnswers>,
     /// Answers in them. Replies in the queues of connections are not counted.
     count: usize,
 }
 
-impl Held {
+impl CommitQueue {
     /// The number of answers that are held, without the replies in the queues of connections.
     pub(crate) const fn count(&self) -> usize {
         self.count
@@ -70,9 +72,15 @@ impl Held {
     /// Holds the answer of a job until the first of `holds` is durable; the others are waited for
     /// after that.
     pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: Holds) {
-        let hold = holds.pop().expect("there is something to wait for");
+        let hold = holds.remove(0);
         self.count += 1;
         self.batches.entry(hold).or_default().jobs.push((job, holds));
+    }
+
+    /// Lets a transaction wait.
+    pub(crate) fn branch(&mut self, hold: Hold, id: BranchId) {
+        self.count += 1;
+        self.batches.entry(hold).or_default().branches.push(id);
     }
 
     /// Notes that a connection's output begins with a held reply.
@@ -87,7 +95,7 @@ impl Held {
         let last = Hold { shard, position: through };
         let hold = *self.batches.range(first..=last).next()?.0;
         let (hold, batch) = self.batches.remove_entry(&hold)?;
-        self.count -= batch.parts.len() + batch.jobs.len();
+        self.count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
         Some((hold, batch))
     }
 }
@@ -98,7 +106,7 @@ mod tests {
 
     #[test]
     fn what_is_held_is_taken_in_the_order_of_its_log_and_no_further() {
-        let mut held = Held::default();
+        let mut held = CommitQueue::default();
         let hold = |shard, position| Hold { shard, position: LogPosition(position) };
         let asker = |id| Asker::Core { core: 1, id };
         for (number, at) in [(0, hold(1, 7)), (1, hold(1, 5)), (2, hold(0, 9)), (3, hold(1, 5))] {

@@ -60,6 +60,9 @@ pub enum Error {
     /// applied, and is lost when the engine ends.
     #[error("the log could not be made durable: the write may be lost")]
     NotDurable,
+    /// One shard has written its part of a transaction or a flush, and another has refused its part.
+    #[error("only a part was written: {0}")]
+    Partly(Box<Self>),
     /// The engine has been shut down, or was when the call was made. Not applied.
     #[error("the engine is closed")]
     Closed,
@@ -136,6 +139,7 @@ impl Error {
         match self {
             Self::Interrupted
             | Self::NotDurable
+            | Self::Partly(_)
             | Self::TaskPanicked
             | Self::Unknown { .. }
             | Self::TopologyUnknown { .. } => Outcome::Unknown,

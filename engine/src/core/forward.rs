@@ -10,23 +10,13 @@
 //!   requests for that core are not served until answers arrive.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
-use crossbeam_channel::TrySendError;
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Level;
-use gridkv_core::resp::Protocol;
 use smallvec::SmallVec;
 
-use super::account::Effort;
-use super::commands::{Command, Flag};
-use super::disk_queue::Parked;
-use super::replication::Incoming;
 use super::reply_to::{Asker, Part, Waiter};
-use super::request::Request;
-use crate::runtime::World;
-use crate::runtime::mailbox::Message;
-use crate::server::block::trip::Trip;
+use super::request::About;
+use super::transaction::execution::TransactionStep;
 
 /// Largest number of unanswered requests to one core.
 const REQUEST_COUNT_MAX: usize = 16 << 10;
@@ -38,19 +28,25 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 const BATCH_COUNT_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Clone, Copy)]
-pub(crate) struct About {
-    pub(crate) command: &'static Command,
-    pub(crate) protocol: Protocol,
-    pub(crate) token: Token,
-    pub(crate) level: Level,
+/// A batch from one core to another. Batches between two cores must arrive in order.
+pub(crate) enum Mail {
+    /// For [`Core::serve`](crate::core::machine::Core::serve).
+    Requests(Requests),
+    /// For [`Core::take_answers`](crate::core::machine::Core::take_answers).
+    Answers(Answers),
+    /// For [`Core::take_steps`](crate::core::machine::Core::take_steps).
+    Steps(TransactionSteps),
 }
+
+/// A batch of messages of transactions.
+pub(crate) struct TransactionSteps(pub(crate) Vec<TransactionStep>);
 
 struct Forwarded {
     about: About,
     argument_count: u32,
 }
 
+/// A batch of requests for keys of the receiver.
 pub(crate) struct Requests {
     from: usize,
     /// The number of the first request.
@@ -86,8 +82,8 @@ struct CoreLink {
     full: VecDeque<Requests>,
     requests: Requests,
     answers: Answers,
-    /// Blocks to send there.
-    trips: Vec<Trip>,
+    steps: Vec<TransactionStep>,
+    is_stopped: bool,
     /// The receivers for the requests from number `base` on, with the bytes of each request; `None`
     /// for requests that were answered before an earlier one.
     waiting: VecDeque<Option<(Waiter, u32)>>,
@@ -109,7 +105,8 @@ impl CoreLinks {
             full: VecDeque::new(),
             requests: Requests::empty(own),
             answers: Answers::empty(own),
-            trips: Vec::new(),
+            steps: Vec::new(),
+            is_stopped: false,
             waiting: VecDeque::new(),
             base: 0,
             waiting_bytes: 0,
@@ -172,10 +169,24 @@ impl CoreLinks {
         answers.add(id, part, bytes.len());
     }
 
-    /// Sends a block to another core.
-    pub(crate) fn send(&mut self, core: usize, trip: Trip) {
+    /// Sends a message of a transaction to another core.
+    pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
         assert_ne!(core, self.own);
-        self.links[core].trips.push(trip);
+        self.links[core].steps.push(step);
+    }
+
+    pub(crate) fn is_stopped(&self, core: usize) -> bool {
+        self.links[core].is_stopped
+    }
+
+    /// The bytes of the next batch for `core`. An answer that is written there is named by [`CoreLinks::end_answer`].
+    pub(crate) fn answer_buffer(&mut self, core: usize) -> &mut Vec<u8> {
+        &mut self.links[core].answers.bytes
+    }
+
+    /// Adds the answer whose `len` bytes were written last.
+    pub(crate) fn end_answer(&mut self, core: usize, id: u64, part: Part, len: usize) {
+        self.links[core].answers.add(id, part, len);
     }
 
     /// Matches the answers of a batch with their receivers.
@@ -211,61 +222,47 @@ impl CoreLinks {
         link.full.clear();
         link.requests = Requests::empty(self.own);
         link.answers = Answers::empty(self.own);
-        link.trips.clear();
+        link.steps.clear();
+        link.is_stopped = true;
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
         link.base += link.waiting.len() as u64;
         link.waiting.drain(..).flatten().map(|(waiter, _)| waiter).collect()
     }
 
-    /// Posts the batches. Returns whether a core's mailbox was full, so that its batch still waits.
-    pub(crate) fn post(
-        &mut self,
-        mut post: impl FnMut(usize, Message) -> Result<(), TrySendError<Message>>,
-    ) -> bool {
+    /// Posts the batches. `post` returns one for which there is no room; then the result is true.
+    pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         let mut is_behind = false;
         for (core, link) in self.links.iter_mut().enumerate() {
-            while let Some(batch) = link.full.pop_front() {
-                let refused = post(core, Message::Requests(batch));
-                if let Some(Message::Requests(batch)) = still_full(refused) {
-                    link.full.push_front(batch);
-                    is_behind = true;
-                    break;
-                }
-            }
-            if link.full.is_empty() && !link.requests.requests.is_empty() {
-                let batch = std::mem::replace(&mut link.requests, Requests::empty(self.own));
-                let refused = post(core, Message::Requests(batch));
-                if let Some(Message::Requests(batch)) = still_full(refused) {
-                    link.requests = batch;
-                    is_behind = true;
-                }
-            }
-            if !link.answers.parts.is_empty() {
-                let batch = std::mem::replace(&mut link.answers, Answers::empty(self.own));
-                let refused = post(core, Message::Answers(batch));
-                if let Some(Message::Answers(batch)) = still_full(refused) {
-                    link.answers = batch;
-                    is_behind = true;
-                }
-            }
-            if !link.trips.is_empty() {
-                let refused = post(core, Message::Trips(std::mem::take(&mut link.trips)));
-                if let Some(Message::Trips(trips)) = still_full(refused) {
-                    link.trips = trips;
-                    is_behind = true;
-                }
+            let refused = std::iter::from_fn(|| link.take_mail()).find_map(|mail| post(core, mail));
+            is_behind |= refused.is_some();
+            match refused {
+                None => {}
+                Some(Mail::Answers(batch)) => link.answers = batch,
+                Some(Mail::Steps(batch)) => link.steps = batch.0,
+                Some(Mail::Requests(batch)) => link.full.push_front(batch),
             }
         }
         is_behind
     }
 }
 
-/// Returns the message if the mailbox was full. Messages to a core that has stopped are dropped:
-/// all cores are told that it has stopped, and then give up their requests to it.
-fn still_full(result: Result<(), TrySendError<Message>>) -> Option<Message> {
-    match result {
-        Err(TrySendError::Full(message)) => Some(message),
-        Ok(()) | Err(TrySendError::Disconnected(_)) => None,
+impl CoreLink {
+    /// The next batch. Answers and steps go first: they make room.
+    fn take_mail(&mut self) -> Option<Mail> {
+        let own = self.requests.from;
+        if !self.answers.parts.is_empty() {
+            return Some(Mail::Answers(std::mem::replace(&mut self.answers, Answers::empty(own))));
+        }
+        if !self.steps.is_empty() {
+            return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
+        }
+        if self.full.is_empty() && !self.requests.requests.is_empty() {
+            return Some(Mail::Requests(std::mem::replace(
+                &mut self.requests,
+                Requests::empty(own),
+            )));
+        }
+        self.full.pop_front().map(Mail::Requests)
     }
 }
 
@@ -275,11 +272,11 @@ impl Requests {
         self.requests.len() - self.served.0
     }
 
-    /// Makes `world` serve the requests, in order, and prefetch the records of the next ones. It stops behind one
+    /// Makes `core` serve the requests, in order, and prefetch the records of the next ones. It stops behind one
     /// for which `serve` returns false, and goes on there when it is called again.
     pub(crate) fn for_each<W>(
         &mut self,
-        world: &mut W,
+        core: &mut W,
         prefetch: impl Fn(&mut W, &[Token]),
         serve: impl Fn(&mut W, Asker, About, &[&[u8]]) -> bool,
     ) {
@@ -288,7 +285,7 @@ impl Requests {
         while goes_on && at < self.requests.len() {
             let requests = &self.requests[at..self.requests.len().min(at + 16)];
             let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.about.token).collect();
-            prefetch(world, &tokens);
+            prefetch(core, &tokens);
             for request in requests {
                 let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
                 let length_end = length_at + request.argument_count as usize;
@@ -300,7 +297,7 @@ impl Requests {
                 length_at = length_end;
                 let asker = Asker::Core { core: self.from, id: self.first_id + at as u64 };
                 at += 1;
-                goes_on = serve(world, asker, request.about, &arguments);
+                goes_on = serve(core, asker, request.about, &arguments);
                 if !goes_on {
                     break;
                 }
@@ -334,53 +331,5 @@ impl Answers {
             Part::Wait => unreachable!("what waits has no answer yet"),
         };
         self.parts.push((id, part));
-    }
-}
-
-impl World {
-    /// Serves another core's batch from this core's shards: all of it, or as much as is right in one turn.
-    pub(crate) fn serve(&mut self, batch: &mut Requests) {
-        let prefetch = |world: &mut Self, tokens: &[Token]| world.shards.prefetch(tokens);
-        batch.for_each(self, prefetch, |world, asker, about, arguments| {
-            world.effort.add(Effort::REQUEST);
-            if about.command.has(Flag::Fast) {
-                world.serve_one(asker, about, arguments);
-            } else {
-                let before = Instant::now();
-                world.serve_one(asker, about, arguments);
-                world.effort.add_time(before.elapsed());
-            }
-            !world.effort.is_spent()
-        });
-    }
-
-    /// Runs one request of another core, or parks it. Its answer is posted, or held.
-    fn serve_one(&mut self, asker: Asker, about: About, arguments: &[&[u8]]) {
-        let About { command, protocol, token, level } = about;
-        let Asker::Core { core, id } = asker else { unreachable!("another core asks") };
-        if self.is_replicated() {
-            let copied = Request::new(&self.waiting, asker, command, protocol, token, arguments);
-            return self.ask_cluster(Incoming::request(copied, level));
-        }
-        let park = || {
-            Parked::Request(Request::new(&self.waiting, asker, command, protocol, token, arguments))
-        };
-        if self.parking.holds_up(token) {
-            return self.parking.queue(token, park());
-        }
-        let answers = &mut self.links.links[core].answers;
-        let before = answers.bytes.len();
-        let shard = self.shards.of(token);
-        let part = command.run_part(shard, token, arguments, &mut answers.bytes, protocol);
-        if part == Part::Wait {
-            return self.park(token, park());
-        }
-        match shard.take_hold() {
-            None => answers.add(id, part, answers.bytes.len() - before),
-            Some(hold) => {
-                self.held.part(hold, asker, part, &answers.bytes[before..]);
-                answers.bytes.truncate(before);
-            }
-        }
     }
 }

@@ -7,14 +7,10 @@
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::resp::Value;
-use smallvec::SmallVec;
 
 use super::equivalent::{Equivalent, Words};
 use super::error::Error;
 use super::shards::Shards;
-
-/// The tokens of the keys that a job uses.
-pub(crate) type Tokens = SmallVec<[Token; 2]>;
 
 /// The use that a job makes of its key, where keys have copies on other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,8 +56,8 @@ pub(crate) trait Job: Send {
         Level::Quorum
     }
 
-    /// The tokens of its keys. It does not overtake other work that waits for one of them.
-    fn tokens(&self) -> &[Token];
+    /// The token of its key. It does not overtake other work that waits for that.
+    fn token(&self) -> Option<Token>;
 
     /// Whether it may be run again.
     fn can_wait(&self) -> bool;
@@ -123,7 +119,7 @@ impl About {
 
 /// A closure, and the receiver of its result.
 struct Errand<T, F> {
-    tokens: Tokens,
+    token: Option<Token>,
     about: About,
     can_wait: bool,
     /// Whether it is one step of a walk, which nobody misses.
@@ -164,8 +160,8 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
         self.about.level
     }
 
-    fn tokens(&self) -> &[Token] {
-        &self.tokens
+    fn token(&self) -> Option<Token> {
+        self.token
     }
 
     fn can_wait(&self) -> bool {
@@ -203,22 +199,21 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
 /// A job that is run again if it had to wait. Before it fails with [`Error::Busy`] it must change
 /// nothing, or keep track of its changes.
 pub(crate) fn repeatable<T: Send + 'static>(
-    tokens: Tokens,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, Answer<T>) {
-    repeatable_about(About::NOTHING, tokens, work, Copies::default())
+    repeatable_about(About::NOTHING, None, work, Copies::default())
 }
 
 /// Like [`repeatable`], with a key: if the key has copies on other nodes, the job runs on a stage.
 pub(crate) fn repeatable_about<T: Send + 'static>(
     about: About,
-    tokens: Tokens,
+    token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     copies: Copies<T>,
 ) -> (Box<dyn Job>, Answer<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
-    let errand = Errand { tokens, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }
 
@@ -227,9 +222,9 @@ pub(crate) fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, Answer<T>) {
     let (answer, receiver) = oneshot::async_channel();
-    let (tokens, about, copies) = (Tokens::new(), About::NOTHING, Copies::default());
+    let (token, about, copies) = (None, About::NOTHING, Copies::default());
     let (can_wait, is_step, result) = (true, true, None);
-    let errand = Errand { tokens, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }
 
@@ -241,9 +236,9 @@ pub(crate) fn once<T: Send + 'static>(
     let mut work = Some(work);
     let run = move |shards: &mut Shards| Ok(work.take().expect("it is run once")(shards));
     let (answer, receiver) = oneshot::async_channel();
-    let (tokens, about) = (Tokens::new(), About { access, ..About::NOTHING });
+    let (token, about) = (None, About { access, ..About::NOTHING });
     let (work, copies, result) = (run, Copies::default(), None);
     let (can_wait, is_step) = (false, false);
-    let errand = Errand { tokens, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod account;
 pub(crate) mod acl;
-pub(crate) mod block;
+pub(crate) mod clock;
 pub(crate) mod commands;
 pub(crate) mod commit_queue;
 pub(crate) mod disk_queue;
@@ -11,6 +11,8 @@ pub(crate) mod error;
 pub(crate) mod forward;
 pub(crate) mod glob;
 pub(crate) mod job;
+pub(crate) mod locks;
+pub(crate) mod machine;
 pub mod rdb;
 pub(crate) mod replication;
 pub(crate) mod replies;
@@ -19,5 +21,6 @@ pub(crate) mod request;
 pub(crate) mod scripts;
 pub(crate) mod shard;
 pub(crate) mod shards;
+pub(crate) mod transaction;
 pub(crate) mod wait;
 pub(crate) mod walk;

@@ -1,6 +1,7 @@
 //! One part of a request, copied out of the input buffer because it has to wait.
 
 use gridkv_cluster::Token;
+use gridkv_cluster::replication::Level;
 use gridkv_core::resp::Protocol;
 use smallvec::SmallVec;
 
@@ -9,6 +10,19 @@ use super::commands::Command;
 use super::job::Access;
 use super::reply_to::{Asker, Part};
 use super::shard::Shard;
+
+/// A part of a request for one key, without its words.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct About {
+    /// A command on one key, or on each of several.
+    pub(crate) command: &'static Command,
+    /// The protocol of the reply.
+    pub(crate) protocol: Protocol,
+    /// The token of the key.
+    pub(crate) token: Token,
+    /// The replicas that it waits for, in a cluster.
+    pub(crate) level: Level,
+}
 
 /// A part of a request.
 pub(crate) struct Request {
@@ -22,14 +36,8 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    pub(crate) fn new(
-        waiting: &Account,
-        asker: Asker,
-        command: &'static Command,
-        protocol: Protocol,
-        token: Token,
-        arguments: &[&[u8]],
-    ) -> Self {
+    pub(crate) fn new(waiting: &Account, asker: Asker, about: About, arguments: &[&[u8]]) -> Self {
+        let About { command, protocol, token, .. } = about;
         let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_vec()).collect();
         let own_bytes = |argument: &Vec<u8>| size_of::<Vec<u8>>() + argument.capacity();
         let bytes = size_of::<Self>() + arguments.iter().map(own_bytes).sum::<usize>();

@@ -1,14 +1,12 @@
 //! The shards of one core, and the layout of shards over cores.
 
-use std::time::Duration;
-
 use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
-use gridkv_storage::{LogPosition, ReadError};
+use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
 
+use super::account::Effort;
 use super::error::Error;
-use super::shard::Shard;
-use super::shard::overlay::Block;
+use super::shard::{Shard, ShardOptions};
 use super::wait::{Hold, HoldState, Holds, Wait, Waits};
 
 /// The layout of a node's shards over its cores: contiguous runs, as even as possible.
@@ -45,6 +43,7 @@ pub(crate) struct Shards {
     own_core: usize,
     /// The key that tokens are computed with.
     token_key: TokenKey,
+    effort: Effort,
     first: u16,
     shards: Vec<Shard>,
     /// Whether tokens were computed with another key before.
@@ -56,12 +55,27 @@ impl Shards {
     pub(crate) fn new(
         layout: Layout,
         own_core: usize,
-        token_key: TokenKey,
-        shards: Vec<Shard>,
+        stores: Vec<Box<dyn Storage>>,
+        options: ShardOptions,
+        effort: Effort,
     ) -> Self {
         let first = layout.shards_of(own_core).next().unwrap_or(0);
-        assert_eq!(shards.len(), layout.shards_of(own_core).count());
-        Self { layout, own_core, token_key, first, shards, was_rekeyed: false, next_to_expire: 0 }
+        assert_eq!(stores.len(), layout.shards_of(own_core).count());
+        let open = |(index, store)| {
+            Shard::new(index, layout.shard_count, store, options.clone(), effort.clone())
+        };
+        let shards = layout.shards_of(own_core).zip(stores).map(open).collect();
+        let token_key = options.token_key;
+        Self {
+            layout,
+            own_core,
+            token_key,
+            effort,
+            first,
+            shards,
+            was_rekeyed: false,
+            next_to_expire: 0,
+        }
     }
 
     pub(crate) fn layout(&self) -> Layout {
@@ -125,47 +139,10 @@ impl Shards {
         result
     }
 
-    /// Runs `work` on a block that goes on later: its writes so far are in `kept`, and stay unwritten.
-    pub(crate) fn with_block<T>(
-        &mut self,
-        kept: &mut Vec<Block>,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        kept.resize_with(self.shards.len(), Block::default);
-        self.shards.iter_mut().zip(kept.drain(..)).for_each(|(it, block)| it.resume_block(block));
-        let result = work(self);
-        kept.extend(self.shards.iter_mut().map(Shard::suspend_block));
-        result
-    }
-
-    /// Checks that such a block can be written.
-    ///
-    /// # Errors
-    ///
-    /// As [`Shard::write`]; [`Error::Busy`] if it must be tried again.
-    pub(crate) fn admit_block(&mut self, kept: &mut Vec<Block>) -> Result<(), Error> {
-        self.with_block(kept, |shards| shards.shards.iter_mut().try_for_each(Shard::admit_block))
-    }
-
-    /// Writes such a block, which was admitted, or a part of it. Returns whether all of it is written.
-    pub(crate) fn write_part(&mut self, kept: &mut [Block]) -> bool {
-        let all = self.shards.iter_mut().zip(kept);
-        all.fold(true, |is_over, (shard, block)| shard.write_part(block) && is_over)
-    }
-
-    /// Counts work that was timed.
-    pub(crate) fn add_time(&self, took: Duration) {
-        self.shards.first().inspect(|shard| shard.add_time(took));
-    }
-
-    /// Whether the turn has taken enough work.
-    pub(crate) fn are_spent(&self) -> bool {
-        self.shards.first().is_some_and(Shard::is_spent)
-    }
-
-    /// Whether a call that has failed with [`Error::Busy`] can be run again once something was read or written.
-    pub(crate) fn lack_something(&self) -> bool {
-        self.shards.iter().any(Shard::lacks_something)
+    /// The work of this turn.
+    #[inline]
+    pub(crate) const fn effort(&self) -> &Effort {
+        &self.effort
     }
 
     /// The shard of a token of this core.

@@ -30,5 +30,14 @@ pub(crate) enum HoldState {
     Lost,
 }
 
+/// The result of work that has run at once.
+#[derive(Debug)]
+pub(crate) struct Done<T> {
+    /// The value that the work has returned.
+    pub(crate) result: T,
+    /// No client may hear of the result before this is durable.
+    pub(crate) hold: Option<Hold>,
+}
+
 /// The holds of one answer.
 pub(crate) type Holds = SmallVec<[Hold; 1]>;

@@ -6,7 +6,7 @@ use futures_lite::FutureExt;
 
 use super::Handle;
 use crate::core::error::Error;
-use crate::core::job::{About, Access, Copies, Tokens, repeatable_about};
+use crate::core::job::{About, Access, Copies, repeatable_about};
 use crate::core::shard::Shard;
 use crate::core::shards::Shards;
 use crate::local::{Local, Spawned};
@@ -119,8 +119,7 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
         let work = move |shards: &mut Shards| Ok(shards.of(token).transaction(&mut work));
-        let tokens = Tokens::from_slice(&[token]);
-        let (job, answer) = repeatable_about(About::ANYTHING, tokens, work, Copies::default());
+        let (job, answer) = repeatable_about(About::ANYTHING, Some(token), work, Copies::default());
         self.post(core, Message::Job(job)).await?;
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)??
     }

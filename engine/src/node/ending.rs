@@ -53,7 +53,11 @@ impl Threads {
         while !untold.is_empty() && Instant::now() < deadline {
             untold.retain(|port| {
                 let tell = |core: &mut Runtime| {
-                    core.world.machine.iter_mut().for_each(|machine| machine.set_draining(true));
+                    core.world
+                        .core
+                        .machine
+                        .iter_mut()
+                        .for_each(|machine| machine.set_draining(true));
                 };
                 is_full(&port.try_post(Message::Call(Box::new(tell))))
             });

@@ -17,9 +17,8 @@ use super::Runtime;
 use crate::cluster::Told;
 use crate::config::ClientAddress;
 use crate::core::error::Error;
-use crate::core::forward::{Answers, Requests};
+use crate::core::forward::Mail;
 use crate::core::job::Job;
-use crate::server::block::trip::Trip;
 
 /// Largest number of messages in a mailbox. A message between cores is a whole batch.
 const MESSAGE_COUNT_MAX: usize = 1_024;
@@ -35,12 +34,8 @@ pub(crate) enum Message {
     Call(Call),
     /// Run this, which uses keys.
     Items(Call),
-    /// Requests of another core's clients for keys of this one.
-    Requests(Requests),
-    /// Answers of another core.
-    Answers(Answers),
-    /// Blocks of clients that have keys here, or that return from other cores.
-    Trips(Vec<Trip>),
+    /// Requests, answers or transactions of another core.
+    Mail(Mail),
     /// Serve this client, accepted by another core; `true` if it uses TLS.
     Adopt(OwnedFd, bool, ClientAddress),
     /// Take over this connection of a peer, which asked for this shard.
@@ -111,6 +106,15 @@ impl Port {
             self.discard();
         }
         Ok(())
+    }
+
+    /// Posts a batch of another core, or returns it if there is no room. One for a core that has stopped is dropped:
+    /// all cores are told, and give up their requests to it.
+    pub(crate) fn offer(&self, mail: Mail) -> Option<Mail> {
+        match self.try_post(Message::Mail(mail)) {
+            Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
+            _ => None,
+        }
     }
 
     /// Posts a message, waiting for room.

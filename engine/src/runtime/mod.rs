@@ -18,12 +18,11 @@
 //!
 //! - Everything in here belongs to one thread. Other threads reach it only through a
 //!   [`Message`](mailbox::Message).
-//! - Work that has to wait for a disk is [parked](parking); answers that have to wait for a log are
-//!   [held](held). Neither delays other work.
+//! - Decisions about keys are made by the [`Core`]. This room gives it events, and carries out its outputs.
 //! - A panic ends only the core that it happened on: its clients are disconnected, calls for its
 //!   shards fail with an error that says so, and the other cores go on.
 
-pub(crate) mod claims;
+pub(crate) mod clock;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
 mod error_counts;
@@ -44,12 +43,12 @@ pub(crate) mod waits;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use gridkv_cluster::WallTime;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
+use self::clock::wall_time;
 use self::error_counts::ErrorCounts;
 use self::hot_keys::HotKeys;
 use self::latencies::{Begun, Latencies};
@@ -61,13 +60,10 @@ use self::turns::{Longest, Turns};
 use self::waits::{Queues, Waits};
 use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
-use crate::core::account::{Account, Effort, Kept, Owner, Unread};
+use crate::core::account::{Kept, Owner, Unread};
 use crate::core::acl::User;
-use crate::core::commit_queue::Held;
-use crate::core::disk_queue::Parking;
-use crate::core::forward::CoreLinks;
-use crate::core::replication::{Incoming, Lookups, Machine};
-use crate::core::shards::Shards;
+use crate::core::machine::{Core, QueueLengths};
+use crate::core::replication::Lookups;
 use crate::node::Node;
 use crate::server::Server;
 use crate::server::feed::Feed;
@@ -85,22 +81,11 @@ pub(crate) struct Paused {
 pub(crate) struct World {
     pub(crate) id: usize,
     pub(crate) node: Arc<Node>,
-    pub(crate) shards: Shards,
-    pub(crate) links: CoreLinks,
-    pub(crate) parking: Parking,
-    /// Claims of blocks that run over several cores.
-    pub(crate) claimed: claims::Register,
-    /// Bytes of requests that were copied to wait, here or for replicas, and of other parked work.
-    pub(crate) waiting: Account,
+    pub(crate) core: Core,
     /// Bytes that clients keep here between their requests, such as those queued for EXEC.
     pub(crate) kept: Kept,
     /// Bytes of replies that clients have not read.
     pub(crate) unread: Unread,
-    /// The work of this turn, with that of the shards.
-    pub(crate) effort: Effort,
-    pub(crate) held: Held,
-    /// The core's part in a cluster, for keys with copies on other nodes.
-    pub(crate) machine: Option<Box<Machine>>,
     /// The core's connections to other nodes.
     pub(crate) cluster: Option<Box<Cluster>>,
     /// Descriptors that the data ring has found ready.
@@ -134,23 +119,12 @@ impl World {
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.machine.is_some()
+        self.core.machine.is_some()
     }
 
     /// Access to the shards for a task of the embedding service.
     pub(crate) fn tenant(&self) -> Tenant {
-        Tenant::new(&self.tasks, self.id, self.shards.first())
-    }
-
-    /// Collects expired records; where keys have copies, only those that have expired by every
-    /// node's clock. Returns their number.
-    pub(crate) fn collect_expired(&mut self, budget: usize) -> usize {
-        let now = self.time();
-        let until = match &self.machine {
-            Some(machine) => machine.ended_until(now),
-            None => Some(now.wall),
-        };
-        until.map_or(0, |until| self.shards.collect_expired(budget, until))
+        Tenant::new(&self.tasks, self.id, self.core.shards.first())
     }
 
     /// The accounts for what is kept for a client between its requests.
@@ -235,27 +209,15 @@ impl World {
 
     /// Counts the requests that wait at the end of a turn.
     pub(crate) fn count_waits(&mut self, now: Instant) {
-        let op_count = self.machine.as_ref().map_or(0, |it| it.coordinator().op_count());
-        let counts =
-            [self.links.waiting_count(), self.parking.count(), self.held.count(), op_count];
+        let QueueLengths { cores, disk, log, replicas } = self.core.queue_lengths();
+        let counts = [cores, disk, log, replicas];
         self.queues.end_turn(now, counts, &mut self.counters.waits);
-    }
-
-    /// Passes work to the cluster. [`World::is_replicated`] must hold.
-    pub(crate) fn ask_cluster(&mut self, incoming: Incoming) {
-        self.machine.as_mut().expect("there is a cluster").ask(incoming);
-    }
-
-    /// Bytes of requests that wait for a disk, for replicas, or for other cores.
-    #[inline]
-    pub(crate) fn waiting_bytes(&self) -> usize {
-        self.waiting.bytes() + self.links.waiting_bytes()
     }
 
     /// Whether so many requests wait that no further one is begun.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        self.parking.is_full() || self.waiting_bytes() >= self.settings.waiting_limit
+        self.core.is_full() || self.core.waiting_bytes() >= self.settings.waiting_limit
     }
 
     /// Whether all clients together have left so many replies unread that some of them have to wait.
@@ -350,13 +312,14 @@ pub(crate) struct Runtime {
 impl Runtime {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let (mut store, mut log) = (Stats::default(), None);
-        for shard in self.world.shards.iter() {
+        for shard in self.world.core.shards.iter() {
             store.add(&shard.stats());
             if let Some(stats) = shard.log_stats() {
                 log.get_or_insert_with(LogStats::default).add(&stats);
             }
         }
-        let lookups = self.world.machine.as_ref().map_or_else(Lookups::default, |it| it.lookups);
+        let lookups =
+            self.world.core.machine.as_ref().map_or_else(Lookups::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
         Snapshot {
@@ -366,8 +329,8 @@ impl Runtime {
             log,
             client_count: self.server.client_count() as u64,
             client_bytes: self.server.client_bytes() as u64,
-            waiting_bytes: self.world.waiting_bytes() as u64,
-            copied_bytes: self.world.waiting.bytes() as u64,
+            waiting_bytes: self.world.core.waiting_bytes() as u64,
+            copied_bytes: self.world.core.copied_bytes() as u64,
             unread_bytes: self.world.unread.bytes() as u64,
             longest: self.world.turns.longest(),
         }
@@ -377,8 +340,8 @@ impl Runtime {
         self.world.counters = Counters::default();
         self.world.turns.reset(self.world.now);
         self.world.latencies.reset();
-        self.world.machine.iter_mut().for_each(|machine| machine.lookups = Lookups::default());
-        for shard in self.world.shards.iter_mut() {
+        self.world.core.machine.iter_mut().for_each(|machine| machine.lookups = Lookups::default());
+        for shard in self.world.core.shards.iter_mut() {
             shard.reset_stats();
         }
     }
@@ -387,10 +350,4 @@ impl Runtime {
 /// An entry of the slow log for this time.
 fn slow(took: Duration) -> (LogKind, u64) {
     (LogKind::Slow, u64::try_from(took.as_micros()).unwrap_or(u64::MAX))
-}
-
-/// The wall clock. Only this function of the crate reads it for stored data.
-pub(crate) fn wall_time() -> WallTime {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

@@ -17,11 +17,13 @@ use glommio::io::PollableFd;
 use glommio::timer::Timer;
 use gridkv_net::ring::Wait;
 
+use super::Runtime;
+use super::clock::wall_time;
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
-use super::{Runtime, wall_time};
 use crate::config::Idle;
+use crate::core::forward::Mail;
 use crate::patience::{self, Patience};
 
 /// Interval at which timers are checked.
@@ -32,7 +34,7 @@ const TICK: Duration = Duration::from_millis(100);
 const MESSAGE_COUNT_MAX: usize = 256;
 const REQUEST_COUNT_MAX: usize = 1_024;
 
-/// Largest number of messages that are put off while parking is full.
+/// Largest number of messages that are put off while the disk queue is full.
 const PUT_OFF_COUNT_MAX: usize = 1_024;
 
 /// Time for work in progress to end when the node quits, and the interval of checks.
@@ -51,7 +53,7 @@ const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
 struct Pump<'a> {
     core: &'a mut Runtime,
     mailbox: &'a Mailbox,
-    /// Messages about keys that came while parking was full: they go first when there is room. Other
+    /// Messages about keys that came while the disk queue was full: they go first when there is room. Other
     /// messages are handled at once, since answers make room, and a core that waits can still be asked for
     /// its state.
     put_off: VecDeque<Message>,
@@ -148,7 +150,7 @@ impl Pump<'_> {
         }
         world.latencies.begin_turn(world.now);
         let mut watch = Watch::start(world.now);
-        world.shards.set_now(wall_time());
+        world.core.shards.set_now(wall_time());
         let has_served = server.handle_events(world);
         let has_served = server.serve_ready(world) || has_served;
         watch.lap(&turns, Phase::Clients, has_served);
@@ -162,7 +164,7 @@ impl Pump<'_> {
         let has_turned = self.core.turn_cluster();
         watch.lap(&turns, Phase::Cluster, has_turned);
         let has_run = self.core.turn_stores();
-        watch.lap(&turns, Phase::Stores, has_run || self.core.world.shards.have_logs());
+        watch.lap(&turns, Phase::Stores, has_run || self.core.world.core.shards.have_logs());
         let has_turned = self.core.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
         self.core.show_changes();
@@ -171,7 +173,7 @@ impl Pump<'_> {
         server.tell_subscribers(world);
         server.wake_if_room(world);
         let node = &world.node;
-        let is_behind = world.links.post(|core, message| node.ports[core].try_post(message));
+        let is_behind = world.core.post(|core, mail| node.ports[core].offer(mail));
         server.flush(world);
         self.ended_at = watch.end(&turns, Phase::Replies);
         world.latencies.end_turn(self.ended_at);
@@ -183,7 +185,7 @@ impl Pump<'_> {
         if self.is_stopping
             && server.is_drained()
             && !world.tasks.are_running()
-            && world.is_settled()
+            && world.core.is_settled()
             && self.put_off.is_empty()
         {
             world.node.ports[world.id].set_drained();
@@ -191,6 +193,7 @@ impl Pump<'_> {
         has_run
             || has_turned
             || is_behind
+            || world.core.has_work()
             || taken.has_more
             || self.expiry_left > 0
             || self.many_expired
@@ -204,15 +207,14 @@ impl Pump<'_> {
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over = |pump: &Self| pump.core.world.is_settled() && pump.put_off.is_empty();
+        let is_over = |pump: &Self| pump.core.world.core.is_settled() && pump.put_off.is_empty();
         while !is_over(self) && Instant::now() < deadline {
             self.turn(Wait::AtMost(FINISH_STEP));
         }
         self.core.finish_io();
-        for shard in self.core.world.shards.iter_mut() {
-            shard.close();
-        }
-        self.core.release_decided();
+        let now = self.core.world.time();
+        self.core.world.core.close(now);
+        self.core.drain(now);
         self.core.show_changes();
         let Runtime { world, server } = &mut *self.core;
         server.flush(world);
@@ -276,12 +278,17 @@ impl Pump<'_> {
         false
     }
 
+    /// While keys are locked, the message that makes room may be behind any number of others.
+    fn may_read_mail(&self) -> bool {
+        self.put_off.len() < PUT_OFF_COUNT_MAX || self.core.world.core.has_locks()
+    }
+
     /// Whether there are messages that may be read, or changes to send to subscribers.
     fn has_mail(&self) -> bool {
-        let may_go_on = !self.put_off.is_empty() && !self.core.world.parking.is_full();
+        let may_go_on = !self.put_off.is_empty() && !self.core.world.core.is_full();
         may_go_on
             || self.core.world.feed.has_more()
-            || (!self.mailbox.receiver.is_empty() && self.put_off.len() < PUT_OFF_COUNT_MAX)
+            || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
     /// The longest time that the core may sleep without an event, counted from the start of the
@@ -305,8 +312,8 @@ impl Pump<'_> {
         let Runtime { world, server } = &mut *self.core;
         let must_stay = is_busy || has_mail || server.ring.has_work() || world.tasks.have_done();
         let tasks_rest = world.tasks.rest_max();
-        world.tasks.set_claimed(world.claimed.is_open() || world.claimed.is_closed());
-        world.tasks.lend(world.shards.lend());
+        world.tasks.set_locked(world.core.has_locks());
+        world.tasks.lend(world.core.shards.lend());
         let pause = async {
             if must_stay {
                 return glommio::executor().yield_task_queue_now().await;
@@ -332,7 +339,7 @@ impl Pump<'_> {
             }
         }
         let Runtime { world, server } = &mut *self.core;
-        world.shards.take_back(world.tasks.take_back());
+        world.core.shards.take_back(world.tasks.take_back());
         world.node.ports[world.id].bell().wake_up();
         server.ring.notify(false);
         let mut count = [0; 8];
@@ -343,23 +350,23 @@ impl Pump<'_> {
     /// Handles messages, a bounded number with a bounded number of requests.
     fn take_messages(&mut self) -> Taken {
         let (mut taken, mut requests) = (0, 0);
-        let effort = self.core.world.effort.clone();
+        let effort = self.core.world.core.effort().clone();
         effort.renew();
         let is_enough = |taken, requests| {
             taken >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
         };
         while !is_enough(taken, requests)
-            && !self.core.world.parking.is_full()
+            && !self.core.world.core.is_full()
             && let Some(message) = self.put_off.pop_front()
         {
             taken += 1;
             requests += request_count(&message);
             self.take_message(message);
         }
-        while !is_enough(taken, requests) && self.put_off.len() < PUT_OFF_COUNT_MAX {
+        while !is_enough(taken, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
             taken += 1;
-            let must_wait = self.core.world.parking.is_full() || !self.put_off.is_empty();
+            let must_wait = self.core.world.core.is_full() || !self.put_off.is_empty();
             if must_wait && is_about_keys(&message) {
                 self.put_off.push_back(message);
             } else {
@@ -379,27 +386,27 @@ impl Pump<'_> {
         match message {
             Message::Job(job) => {
                 self.has_called = true;
-                self.core.start_job(job);
+                world.core.start(job);
             }
             Message::Items(call) => {
                 self.has_called = true;
                 call(self.core);
             }
             Message::Call(call) => call(self.core),
-            Message::Requests(mut batch) => {
-                world.serve(&mut batch);
+            Message::Mail(Mail::Requests(mut batch)) => {
+                world.core.serve(&mut batch);
                 if batch.count() > 0 {
                     // Later work on keys waits behind the rest, which goes on in the next turn.
-                    self.put_off.push_front(Message::Requests(batch));
+                    self.put_off.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
-            Message::Answers(batch) => {
-                for (waiter, part, bytes) in world.links.take_answers(&batch) {
+            Message::Mail(Mail::Answers(batch)) => {
+                for (waiter, part, bytes) in world.core.take_answers(&batch) {
                     server.deliver(world, waiter, part, bytes);
                 }
                 server.wake_stalled(world);
             }
-            Message::Trips(trips) => trips.into_iter().for_each(|trip| trip.arrive(self.core)),
+            Message::Mail(Mail::Steps(steps)) => world.core.take_steps(steps),
             Message::Adopt(socket, is_secure, address) => {
                 server.adopt(world, (socket, is_secure), address);
             }
@@ -408,10 +415,10 @@ impl Pump<'_> {
             }
             Message::Told(told) => self.core.on_told(*told),
             Message::CoreStopped(core) => {
-                let waiters = world.links.give_up(core);
-                server.give_up(world, waiters);
+                world.core.on_stopped(core);
+                // Its share of new clients is left to the others.
+                server.ring.accept_waiting();
                 server.wake_stalled(world);
-                self.core.forget_holder(core);
             }
             Message::Stop => {
                 self.is_stopping = true;
@@ -458,7 +465,7 @@ impl Pump<'_> {
             // turn may.
             loop {
                 self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_PIECE);
-                let collected = world.collect_expired(EXPIRY_BUDGET_PIECE);
+                let collected = world.core.collect_expired(world.time(), EXPIRY_BUDGET_PIECE);
                 self.many_expired |= collected >= EXPIRY_BUDGET_PIECE / 16;
                 // A busy core searches one piece per turn, so that the search comes to its end.
                 if self.expiry_left == 0 || world.now.elapsed() >= EXPIRY_TIME_TURN {
@@ -466,7 +473,7 @@ impl Pump<'_> {
                 }
             }
         } else if self.many_expired {
-            let collected = world.collect_expired(EXPIRY_BUDGET_TURN);
+            let collected = world.core.collect_expired(world.time(), EXPIRY_BUDGET_TURN);
             self.many_expired = collected >= EXPIRY_BUDGET_TURN / 16;
             true
         } else {
@@ -484,8 +491,7 @@ struct Taken {
 /// The number of requests in a message.
 fn request_count(message: &Message) -> usize {
     match message {
-        Message::Requests(batch) => batch.count(),
-        Message::Trips(trips) => trips.len(),
+        Message::Mail(Mail::Requests(batch)) => batch.count(),
         _ => 0,
     }
 }
@@ -493,8 +499,8 @@ fn request_count(message: &Message) -> usize {
 /// Whether the work of a message may have to be parked.
 fn is_about_keys(message: &Message) -> bool {
     match message {
-        Message::Job(job) => !job.tokens().is_empty(),
-        Message::Requests(_) | Message::Items(_) => true,
+        Message::Job(job) => job.token().is_some(),
+        Message::Mail(Mail::Requests(_)) | Message::Items(_) => true,
         _ => false,
     }
 }

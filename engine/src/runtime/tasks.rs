@@ -24,7 +24,6 @@ use super::turns::{Phase, Turns};
 use crate::core::error::Error;
 use crate::core::reply_to::Waiter;
 use crate::core::shard::Shard;
-use crate::core::wait::Hold;
 
 /// The priority of a task, by who waits for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +138,7 @@ pub(crate) struct Tasks {
     queues: OnceCell<Queues>,
     /// The core's shards, while tasks run.
     lent: RefCell<Vec<Shard>>,
-    are_claimed: Cell<bool>,
+    are_locked: Cell<bool>,
     /// Whether the node stops, and the tasks to tell.
     is_stopping: Cell<bool>,
     wakers: RefCell<Vec<Waker>>,
@@ -156,7 +155,7 @@ impl Tasks {
             is_beating: Cell::new(false),
             queues: OnceCell::new(),
             lent: RefCell::default(),
-            are_claimed: Cell::new(false),
+            are_locked: Cell::new(false),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
         }
@@ -246,9 +245,9 @@ impl Tasks {
         assert!(before.is_empty(), "shards are lent once");
     }
 
-    /// Tells tasks whether keys are claimed ([`claims`](super::claims)) while the shards are lent.
-    pub(crate) fn set_claimed(&self, are_claimed: bool) {
-        self.are_claimed.set(are_claimed);
+    /// Tells tasks whether keys are locked while the shards are lent.
+    pub(crate) fn set_locked(&self, are_locked: bool) {
+        self.are_locked.set(are_locked);
     }
 
     /// Takes back the lent shards. No task holds them, since none keeps them while it waits.
@@ -323,9 +322,9 @@ impl Tenant {
         self.core
     }
 
-    /// Whether some key of the core is claimed, so that work on keys has to wait its turn.
-    pub(crate) fn has_claims(&self) -> bool {
-        self.running.0.are_claimed.get()
+    /// Whether some key of the core is locked, so that work on keys has to wait its turn.
+    pub(crate) fn has_locks(&self) -> bool {
+        self.running.0.are_locked.get()
     }
 
     /// Runs `work` with a shard of the core, by its number in the node.
@@ -340,18 +339,18 @@ impl Tenant {
     pub(crate) fn with_shard<T>(
         &self,
         index: u16,
-        work: impl FnOnce(&mut Shard) -> (T, Option<Hold>),
-    ) -> Result<(T, Option<Hold>), Error> {
+        work: impl FnOnce(&mut Shard) -> T,
+    ) -> Result<T, Error> {
         let tasks = &self.running.0;
         let mut lent = tasks.lent.try_borrow_mut().expect("a shard is used by one at a time");
         let shard = lent.get_mut(usize::from(index - self.first)).ok_or(Error::Closed)?;
         let shard = Used(shard);
-        let (result, hold) = work(shard.0);
+        let result = work(shard.0);
         if shard.0.needs_turns() {
             // The loop writes the changes to disk and shows them in its next turn.
             tasks.bell.ring();
         }
-        Ok((result, hold))
+        Ok(result)
     }
 
     pub(crate) fn stopping(&self) -> Stopping {

@@ -108,7 +108,7 @@ struct Windows {
 impl Windows {
     #[cold]
     fn note_spike(&mut self, cause: &'static str, took: Duration) {
-        self.spikes.note(cause, super::wall_time(), took);
+        self.spikes.note(cause, super::clock::wall_time(), took);
     }
 }
 

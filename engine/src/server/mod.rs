@@ -12,7 +12,6 @@
 //! - The buffer of a receive goes back to the ring before the next turn.
 
 mod accept;
-pub(crate) mod block;
 pub(crate) mod commands;
 pub(crate) mod feed;
 pub(crate) mod secure;
@@ -31,6 +30,7 @@ use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
 use crate::core::account::Unread;
 use crate::core::reply_to::{Part, Waiter};
+use crate::core::transaction::Transaction;
 use crate::runtime::World;
 use crate::runtime::latencies::Held;
 use crate::runtime::waits::Reason;
@@ -128,9 +128,9 @@ impl Server {
     /// there were any.
     pub(crate) fn handle_events(&mut self, world: &mut World) -> bool {
         let mut has_served = !self.accepted.is_empty();
-        world.effort.renew();
+        world.core.effort().renew();
         self.turn_at = world.now;
-        while !world.effort.is_spent()
+        while !world.core.effort().is_spent()
             && let Some(event) = self.ring.next_event()
         {
             has_served = true;
@@ -179,8 +179,8 @@ impl Server {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         // New input has not taken the time of what has waited already.
-        world.effort.renew();
-        while !world.effort.is_spent()
+        world.core.effort().renew();
+        while !world.core.effort().is_spent()
             && let Some(id) = ready.next()
         {
             if let Some(session) = self.session_mut(id) {
@@ -471,15 +471,12 @@ impl Server {
         self.proceed_if_idle(world, id);
     }
 
-    /// Fails requests to a core that has stopped, and accepts the clients that it has not accepted.
-    pub(crate) fn give_up(&mut self, world: &mut World, waiters: Vec<Waiter>) {
-        self.ring.accept_waiting();
-        for waiter in waiters {
-            let Some(mut session) = self.take(waiter.connection.into()) else { continue };
-            session.give_up(waiter.sequence);
-            self.put(session);
-            self.proceed_if_idle(world, waiter.connection.into());
-        }
+    /// Serves reads again that could not run as one transaction.
+    pub(crate) fn on_declined(&mut self, world: &mut World, waiter: Waiter, reads: &Transaction) {
+        let id = waiter.connection.into();
+        let Some(session) = self.session_mut(id) else { return };
+        session.on_declined(world, waiter.sequence, reads);
+        self.serve(world, id);
     }
 
     /// Like [`Server::proceed`], unless the next completion of a send will do it.
@@ -597,7 +594,7 @@ fn feed(world: &mut World, session: &mut Session, bytes: &[u8]) -> Pause {
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long
 /// are logged.
 fn take_output(world: &mut World, session: &mut Session) -> Vec<u8> {
-    let World { shards, latencies, counters, now, .. } = world;
+    let World { core, latencies, counters, now, .. } = world;
     let mut longest = Duration::ZERO;
     let leave = |held: Held, count| {
         latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
@@ -605,7 +602,7 @@ fn take_output(world: &mut World, session: &mut Session) -> Vec<u8> {
         counters.waits.note(Reason::Log, count, took);
         longest = longest.max(took);
     };
-    let output = session.replies.take_output(|hold| shards.standing(hold), leave);
+    let output = session.replies.take_output(|hold| core.shards.standing(hold), leave);
     world.note_wait(longest, &[b"(writes that waited for the disk)"], &session.client);
     output
 }
@@ -617,6 +614,6 @@ fn hold_back(world: &mut World, session: &mut Session) {
         && let Some(hold) = hold
     {
         session.held_for = Some(hold);
-        world.held.connection(hold, session.connection.into());
+        world.core.hold_connection(hold, session.connection.into());
     }
 }

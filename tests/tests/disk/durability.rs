@@ -288,32 +288,34 @@ fn flushing_waits_for_room_in_every_log_and_is_answered_when_all_is_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let mut client = node.connect();
-        let keys = node.key_of_each_shard();
+        let mut keys = node.key_of_each_shard();
         for key in &keys {
             assert_eq!(client.call(&["SET", key, "value"]), ok());
         }
         // One shard has no room. Another one, which is cleared before it, by the same core if that
         // has two, is slow.
-        control.fill_log_of(shape.shards - 1);
-        control.hold_commits_of(shape.shards.saturating_sub(2));
+        let last_of_first_core = (shape.shards - 1) / u16::try_from(shape.cores).unwrap();
+        let full = keys.remove(last_of_first_core.into());
+        control.fill_log_of(last_of_first_core);
+        control.hold_commits_of(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
         until("a shard has no room", || control.waiting_for_room() == 1);
         pass_a_turn(&node);
         assert!(client.hears_nothing());
         // The others are empty. Later writes to them are not affected by the flush.
         let (mut other, mut looking) = (node.connect(), node.connect());
-        for key in &keys[..keys.len() - 1] {
+        for key in &keys {
             until("it is cleared", || looking.call(&["EXISTS", key]) == Value::Integer(0));
             other.send(&["SET", key, "later"]);
         }
-        assert_eq!(looking.call(&["EXISTS", &keys[keys.len() - 1]]), Value::Integer(1));
+        assert_eq!(looking.call(&["EXISTS", &full]), Value::Integer(1));
         control.make_room();
         pass_a_turn(&node);
         assert!(client.hears_nothing(), "it is not durable yet");
         control.commit();
         assert_eq!(client.reply(), ok());
-        keys[1..].iter().for_each(|_| assert_eq!(other.reply(), ok()));
-        for key in &keys[..keys.len() - 1] {
+        keys.iter().for_each(|_| assert_eq!(other.reply(), ok()));
+        for key in &keys {
             assert_eq!(other.call(&["GET", key]), bulk("later"));
         }
         assert_eq!(client.call(&["DBSIZE"]), Value::Integer(i64::from(shape.shards) - 1));

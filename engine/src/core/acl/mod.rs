@@ -8,6 +8,7 @@ use sha2::{Digest as _, Sha256};
 use self::denied::{Denied, Reason};
 use self::rules::{KeyRule, Permissions, Selector, group};
 use super::commands::Command;
+use super::commands::scope::Rights;
 
 /// The user of connections that have not authenticated.
 pub(crate) const DEFAULT: &str = "default";
@@ -46,6 +47,12 @@ fn hexadecimal(digest: &PasswordDigest) -> String {
 impl Default for User {
     fn default() -> Self {
         Self::new("")
+    }
+}
+
+impl Rights for User {
+    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String> {
+        self.check(command, words).err().map(|denied| denied.sentence(self))
     }
 }
 

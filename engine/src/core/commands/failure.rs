@@ -48,7 +48,9 @@ impl fmt::Display for Failure {
             Self::WrongPassword => {
                 f.write_str("WRONGPASS invalid username-password pair or user is disabled.")
             }
-            Self::CoreStopped => f.write_str("ERR the core that owns the key has stopped"),
+            Self::CoreStopped | Self::Store(Error::CoreStopped { .. }) => {
+                f.write_str("ERR the core that owns the key has stopped")
+            }
             Self::Store(Error::OutOfMemory { .. }) => {
                 f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
             }
@@ -64,7 +66,10 @@ impl fmt::Display for Failure {
             // With Redis' error code, so that its clients know it.
             Self::Store(error @ Error::LogFailed) => write!(f, "MISCONF {error}"),
             Self::Store(
-                error @ (Error::NotDurable | Error::Unknown { .. } | Error::TopologyUnknown { .. }),
+                error @ (Error::NotDurable
+                | Error::Partly(_)
+                | Error::Unknown { .. }
+                | Error::TopologyUnknown { .. }),
             ) => write!(f, "UNKNOWN {error}"),
             // The one code after which clients repeat a request by themselves.
             Self::Store(error @ Error::NotApplied { why: Why::NoCluster }) => {

@@ -1,17 +1,16 @@
 //! A transaction on one key as a command on that key, so that its replicas can agree on it as one change.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use gridkv_cluster::{NodeId, Timestamp, Version};
 
 use super::failure::Failure;
-use super::scope::{Bench, run_request};
+use super::scope::{Bench, Rights, run_request};
 use super::table::command_of;
 use super::{Command, KeyCall, Run, text};
 use crate::core::acl::User;
-use crate::core::block::{Block, Watch};
 use crate::core::error::Error;
+use crate::core::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -23,8 +22,8 @@ const RIGHTS: &[u8] = b"rights";
 
 /// Encodes a block on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
 /// then each request after the number of its words; or 0 and its reply, if that is known.
-pub(crate) fn words_of(block: &Block, key: &[u8], watch: Option<&Watch>) -> Vec<Vec<u8>> {
-    let version = match watch {
+pub(crate) fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
+    let version = match block.watches.first() {
         None => "any".to_owned(),
         Some(Watch { version: None, .. }) => "none".to_owned(),
         Some(Watch { version: Some(Version { timestamp, node }), .. }) => {
@@ -35,11 +34,11 @@ pub(crate) fn words_of(block: &Block, key: &[u8], watch: Option<&Watch>) -> Vec<
     let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
     let mut words: Vec<Vec<u8>> = first.into();
     words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
-    if let Some(user) = block.user() {
+    if block.has_scripts() && !user.is_free() {
         // A node that does not know this word refuses the block.
         words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
     }
-    for index in 0..block.len() {
+    for index in 0..block.request_count() {
         if let Some(reply) = block.reply(index) {
             words.extend([b"0".to_vec(), reply.to_vec()]);
             continue;
@@ -66,12 +65,12 @@ fn parse_watched(word: &[u8]) -> Result<Option<Option<Version>>> {
 }
 
 /// Takes the user off the front of a block's requests, if it is there.
-fn take_user(words: &mut &[&[u8]]) -> Result<Option<Arc<User>>> {
+fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
     let user = User::with_rights(&text(name), rules);
     *words = rest;
-    user.map(|user| Some(Arc::new(user))).map_err(|_| Failure::Syntax)
+    user.map(Some).map_err(|_| Failure::Syntax)
 }
 
 /// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key.
@@ -92,10 +91,11 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     if call.arguments[4] == b"multi" {
         call.reply.array(requests.len());
     }
-    let bench = &mut Bench::shard(call.shard).with_rights_of(user);
-    let begun_at = Instant::now();
+    let bench = &mut Bench::shard(call.shard)
+        .with_rights_of(user.as_ref().map(|user| -> &dyn Rights { user }));
+    let deadline = bench.effort().clock().monotonic() + KEY_BLOCK_MAX;
     for request in requests {
-        if begun_at.elapsed() > KEY_BLOCK_MAX {
+        if bench.effort().clock().monotonic() > deadline {
             let text =
                 "ERR in a cluster a block on one key takes at most 50 ms: nothing of it was done";
             return Err(Failure::text(text));

@@ -172,6 +172,18 @@ impl Command {
         self.flags.contains(&flag)
     }
 
+    /// False when a request of `word_count` words only asks whether its keys exist, or replaces them unseen.
+    pub(crate) fn needs_values(&self, word_count: usize) -> bool {
+        let is_plain_set = word_count == 3 && self.name == "set";
+        !is_plain_set && !matches!(self.run, Run::Each(Each::Count(_) | Each::Set))
+    }
+
+    /// Whether it reads any number of keys, and writes none.
+    #[inline]
+    pub(crate) fn reads_each(&self) -> bool {
+        matches!(self.run, Run::Each(_)) && self.has(Flag::ReadOnly)
+    }
+
     /// Whether it runs a script with keys.
     pub(crate) fn is_script(&self) -> bool {
         self.group == "scripting" && self.keys.first > 0
@@ -226,7 +238,7 @@ impl Command {
     }
 
     /// The keys among the words of a request.
-    pub(crate) fn keys_of<'w>(&self, words: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    pub(crate) fn keys_of<'w>(&self, words: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         if self.keys.last != Keys::COUNTED {
             return self.key_indexes(words.len()).map(|at| words[at]).collect();
         }

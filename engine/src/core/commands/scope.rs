@@ -1,15 +1,15 @@
 //! The records that a transaction or a script may use, and the running of one request on them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_core::resp::{Protocol, Reply};
+use smallvec::SmallVec;
 
 use super::bits::Combined;
 use super::failure::Failure;
 use super::{Command, Each, Flag, Run, text};
-use crate::core::acl::User;
+use crate::core::account::Effort;
 use crate::core::error::Error;
 use crate::core::reply_to::Part;
 use crate::core::shard::dry_run::Saved;
@@ -23,10 +23,16 @@ const REPLY_BYTES_MAX: usize = 256 << 20;
 const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// About the time that one key of a request over many takes.
-const PART_TIME: Duration = Duration::from_micros(1);
+pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
+
+/// The rights of the user for whom a script runs.
+pub(crate) trait Rights: std::fmt::Debug + Send + Sync {
+    /// The reason why the user may not send a request, if there is one.
+    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
+}
 
 /// The shards on which a block runs.
-pub(crate) enum Place<'s> {
+enum Place<'s> {
     /// All of its keys belong to one core.
     Core(&'s mut Shards),
     /// This shard keeps the records of the keys aside, whichever shard owns them.
@@ -35,18 +41,14 @@ pub(crate) enum Place<'s> {
 
 /// The place where a block runs, and what the script that is running may do.
 pub(crate) struct Bench<'s> {
-    pub(crate) place: Place<'s>,
-    pub(crate) user: Option<Arc<User>>,
+    place: Place<'s>,
+    /// `None` for all rights.
+    rights: Option<&'s dyn Rights>,
     /// The command that has begun the present script.
-    pub(crate) script: Option<&'static Command>,
+    script: Option<&'static Command>,
     /// Whether a request may stop in the middle, to go on in a later step.
     pub(crate) may_pause: bool,
     pub(crate) memo: Memo,
-    /// Whether all records that a block lacks are asked for when the first is missing, so that they are read at the same
-    /// time.
-    pub(crate) asks_for_all: bool,
-    /// Processor time that a script has taken before it had to wait, each time that it was run.
-    pub(crate) script_time: Duration,
 }
 
 /// What a request over many keys keeps from one step to the next.
@@ -73,26 +75,12 @@ impl<'s> Bench<'s> {
     }
 
     fn at(place: Place<'s>) -> Self {
-        Self {
-            place,
-            user: None,
-            script: None,
-            may_pause: false,
-            memo: Memo::default(),
-            asks_for_all: false,
-            script_time: Duration::ZERO,
-        }
-    }
-
-    /// For a block that waits, and goes on, if it lacks records.
-    pub(crate) fn asking_for_all(mut self) -> Self {
-        self.asks_for_all = true;
-        self
+        Self { place, rights: None, script: None, may_pause: false, memo: Memo::default() }
     }
 
     /// Gives scripts the rights of a user.
-    pub(crate) fn with_rights_of(mut self, user: Option<Arc<User>>) -> Self {
-        self.user = user;
+    pub(crate) fn with_rights_of(mut self, rights: Option<&'s dyn Rights>) -> Self {
+        self.rights = rights;
         self
     }
 
@@ -112,29 +100,8 @@ impl<'s> Bench<'s> {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
         }
-        let user = self.user.as_deref()?;
-        let denied = user.check(command, words).err()?;
-        Some(Failure::text(format!("ERR ACL failure in script: {}", denied.sentence(user))))
-    }
-}
-
-impl Bench<'_> {
-    /// Asks for the records of all keys of a command that has lacked one: it would lack the others next.
-    pub(crate) fn ask_for(&mut self, keys: &[&[u8]]) {
-        let keys = if self.asks_for_all { keys } else { &[] };
-        for key in keys {
-            let key = self.key(key);
-            // Only what it lacks counts.
-            let _ = self.of(key.token).look(key);
-        }
-    }
-
-    /// Whether a record has to be read before the block goes on.
-    pub(crate) fn lacks_something(&self) -> bool {
-        match &self.place {
-            Place::Core(shards) => shards.lack_something(),
-            Place::Shard(shard) => shard.lacks_something(),
-        }
+        let reason = self.rights?.refusal(command, words)?;
+        Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
     /// Runs `work`. If it fails, its writes are dropped.
@@ -142,9 +109,9 @@ impl Bench<'_> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let saved: Vec<Saved> = match &mut self.place {
+        let saved: SmallVec<[Saved; 2]> = match &mut self.place {
             Place::Core(shards) => shards.iter_mut().map(Shard::save_aside).collect(),
-            Place::Shard(shard) => vec![shard.save_aside()],
+            Place::Shard(shard) => smallvec::smallvec![shard.save_aside()],
         };
         let result = work(self);
         let end = |(shard, saved): (&mut Shard, Saved)| shard.end_saved(saved, result.is_ok());
@@ -157,17 +124,13 @@ impl Bench<'_> {
 
     /// Whether the turn has taken enough work, and the rest of the block can wait for a later one.
     pub(crate) fn must_pause(&self) -> bool {
-        let is_spent = || match &self.place {
-            Place::Core(shards) => shards.are_spent(),
-            Place::Shard(shard) => shard.is_spent(),
-        };
-        self.may_pause && self.script.is_none() && is_spent()
+        self.may_pause && self.script.is_none() && self.effort().is_spent()
     }
 
-    pub(crate) fn add_time(&self, took: Duration) {
+    pub(crate) fn effort(&self) -> &Effort {
         match &self.place {
-            Place::Core(shards) => shards.add_time(took),
-            Place::Shard(shard) => shard.add_time(took),
+            Place::Core(shards) => shards.effort(),
+            Place::Shard(shard) => shard.effort(),
         }
     }
 
@@ -202,7 +165,7 @@ impl Bench<'_> {
                 true => Err(Failure::Store(Error::Busy)),
                 false => part(self, memo, memo.done_count),
             };
-            self.add_time(PART_TIME);
+            self.effort().add_time(PART_TIME);
             match done {
                 Ok(true) => memo.done_count += 1,
                 Ok(false) => return Ok(()),
@@ -263,7 +226,6 @@ pub(crate) fn run_request(
             if let Err(failure) = result {
                 out.truncate(before);
                 if failure == Failure::Store(Error::Busy) {
-                    bench.ask_for(&command.keys_of(words));
                     return Err(Error::Busy);
                 }
                 Reply::new(out, protocol).error(failure);

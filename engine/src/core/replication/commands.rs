@@ -22,7 +22,7 @@ use gridkv_cluster::{Now, Token, Version, mutation};
 
 use super::handing::Way;
 use super::traces::Part as Traced;
-use super::{Machine, Output};
+use super::{Ended, Machine, Output};
 use crate::core::commands::failure::Failure;
 use crate::core::error::Error;
 use crate::core::job::{Access, Job};
@@ -107,7 +107,7 @@ impl Runner {
     pub(super) fn token(&self) -> Token {
         match self {
             Self::Request { request, .. } => request.token,
-            Self::Job(job) => job.tokens()[0],
+            Self::Job(job) => job.token().expect("a replicated job has a key"),
         }
     }
 
@@ -314,7 +314,7 @@ impl Machine {
         match runner {
             Runner::Job(mut job) => {
                 job.told(version);
-                self.outputs.push_back(Output::Finished { job, end: result });
+                self.ended.push_back(Ended::Job { job, end: result });
             }
             Runner::Request { request, part, out } => match result {
                 Ok(()) => self.reply(request.asker, part, out, version),
@@ -347,13 +347,11 @@ impl Machine {
         bytes: Vec<u8>,
         version: Version,
     ) {
-        self.outputs.push_back(match asker {
-            Asker::Peer { link, id, .. } => {
-                let clock = self.coordinator.clock_mut().latest();
-                let reply = CommandReply { id, clock, version, end, bytes: &bytes };
-                Output::CommandReply { link, entry: reply.encode() }
-            }
-            Asker::Client(_) | Asker::Core { .. } => Output::Reply { asker, part, bytes },
-        });
+        let Asker::Peer { link, id, .. } = asker else {
+            return self.ended.push_back(Ended::Request { asker, part, bytes });
+        };
+        let clock = self.coordinator.clock_mut().latest();
+        let reply = CommandReply { id, clock, version, end, bytes: &bytes };
+        self.outputs.push_back(Output::CommandReply { link, entry: reply.encode() });
     }
 }

@@ -30,7 +30,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::replication::{Level, Why};
 use gridkv_cluster::wire::command::{Command, CommandReply, End};
 use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
 use gridkv_core::resp::Protocol;
@@ -44,7 +44,7 @@ use crate::core::commands::table::command_of;
 use crate::core::equivalent;
 use crate::core::error::Error;
 use crate::core::reply_to::{Asker, LinkId, Part};
-use crate::core::request::Request;
+use crate::core::request::{About, Request};
 use crate::core::shards::Shards;
 
 const UNKNOWN: &str = "a command is none that is handed over";
@@ -328,7 +328,8 @@ impl Machine {
                 continue;
             }
             let asker = Asker::Peer { link, id, deadline };
-            let request = Request::new(&self.waiting, asker, command, protocol, token, arguments);
+            let about = About { command, protocol, token, level: Level::Linearizable };
+            let request = Request::new(&self.waiting, asker, about, arguments);
             self.incoming.push_back(Incoming::handed(request, is_relayed));
         }
         self.run(now, shards);

@@ -18,14 +18,11 @@
 //! - [`readiness`]: whether requests at `quorum` would be served
 //! - [`traces`]: times of single operations
 //!
-//! The engine drives it with rings and mailboxes, the simulator with values. After each event the
-//! driver calls [`Machine::poll_output`] until it returns nothing, and carries out each output in
-//! order.
+//! Events reach it through [`Core::replicate`](crate::core::machine::Core::replicate), which takes its outputs.
 //!
 //! # Invariants
 //!
-//! - Every command that was requested ends once: with [`Output::Reply`], [`Output::Finished`] or
-//!   [`Output::CommandReply`].
+//! - Every command that was requested ends once: with its answer, or with [`Output::CommandReply`].
 //! - The coordinator's outputs for one event are carried out before it gets the next.
 //! - An answer to a coordinator leaves when the log is durable up to the position that it needs:
 //!   see [`gridkv_storage::replicated`].
@@ -75,6 +72,7 @@ use super::account::Account;
 use super::error::Error;
 use super::job::Job;
 use super::reply_to::{Asker, LinkId, Part, Source};
+use super::shard::Shard;
 use super::shards::Shards;
 use super::wait::Wait;
 
@@ -106,10 +104,6 @@ pub(crate) enum Output {
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a peer's command.
     CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Send the answer to a part of a request to a client of this core, or to another core.
-    Reply { asker: Asker, part: Part, bytes: Vec<u8> },
-    /// Finish a job with this result.
-    Finished { job: Box<dyn Job>, end: Result<(), Error> },
     /// Tell the node's membership that this core lacks nothing any more that peers have. `unsure_count`
     /// is the number of parts of which all replicas may have lacked something.
     Whole { unsure_count: usize },
@@ -123,7 +117,14 @@ pub(crate) enum Output {
     Traced(traces::Span),
 }
 
-/// The parts from which a machine is made.
+/// Work of this node's own that has ended.
+pub(crate) enum Ended {
+    Request { asker: Asker, part: Part, bytes: Vec<u8> },
+    Job { job: Box<dyn Job>, end: Result<(), Error> },
+}
+
+/// The settings of a core's replication.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Parts {
     pub(crate) config: Config,
     /// Interval at which all copies are compared.
@@ -132,15 +133,10 @@ pub(crate) struct Parts {
     pub(crate) section_slots: u16,
     /// Largest number of bytes of copies that are fetched in a second.
     pub(crate) move_rate: Option<u64>,
-    pub(crate) shards: Vec<ShardRange>,
-    /// Resumes above every version that the core's shards have ever used.
-    pub(crate) clock: HybridClock,
-    /// The latest timestamp that its stores had accepted when they were opened.
-    pub(crate) opened_at: Timestamp,
+    /// Size of the log of latest writes, from which peers catch up.
     pub(crate) sync_log_bytes: usize,
+    /// Seed of all random choices.
     pub(crate) seed: u64,
-    /// Counts the bytes of waiting requests.
-    pub(crate) waiting: Account,
 }
 
 /// One core's part of a node in a cluster.
@@ -183,11 +179,16 @@ pub(crate) struct Machine {
     pub(crate) lookups: Lookups,
     waiting: Account,
     outputs: VecDeque<Output>,
+    ended: VecDeque<Ended>,
 }
 
 impl Machine {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { config, clock, sync_log_bytes, seed, waiting, shards, .. } = parts;
+    pub(crate) fn new(parts: Parts, shards: &Shards, waiting: Account) -> Self {
+        let Parts { config, sync_log_bytes, seed, .. } = parts;
+        // New versions lie above all that the stores have ever used, whatever the clock says.
+        let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
+        let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
+        let shards = shards.iter().map(Shard::range).collect();
         let (log, reader) = sync_log(sync_log_bytes);
         let comparing = anti_entropy::Config {
             request_timeout: config.request_timeout,
@@ -197,7 +198,7 @@ impl Machine {
             rate: parts.move_rate,
             section_slots: parts.section_slots,
         };
-        let anti_entropy = AntiEntropy::new(comparing, shards, parts.opened_at, seed);
+        let anti_entropy = AntiEntropy::new(comparing, shards, opened_at, seed);
         Self {
             request_timeout: config.request_timeout,
             drift_max: config.drift_max,
@@ -227,6 +228,7 @@ impl Machine {
             lookups: Lookups::default(),
             waiting,
             outputs: VecDeque::new(),
+            ended: VecDeque::new(),
         }
     }
 
@@ -270,6 +272,10 @@ impl Machine {
     /// The next output, the oldest first.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front().or_else(|| self.traces.poll().map(Output::Traced))
+    }
+
+    pub(crate) fn poll_ended(&mut self) -> Option<Ended> {
+        self.ended.pop_front()
     }
 
     /// A version for a write of the node itself.

@@ -163,6 +163,18 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
+    /// The number that the next call of [`Replies::wait`] returns, unless a reply is written before.
+    #[inline]
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.base + self.slots.len() as u64 - u64::from(self.ends_unused())
+    }
+
+    /// Whether a buffer was handed out for a reply that comes later after all.
+    #[inline]
+    fn ends_unused(&self) -> bool {
+        matches!(self.slots.back(), Some(Slot::Ready(bytes, _)) if bytes.is_empty())
+    }
+
     /// Reserves the place of a later reply, which comes in `part_count` parts.
     pub(crate) fn wait(
         &mut self,
@@ -173,6 +185,10 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         begun: B,
     ) -> u64 {
         assert!(part_count > 0);
+        if self.ends_unused() {
+            self.slots.pop_back();
+            self.held_bytes -= self.slots.back().map_or(0, Slot::len);
+        }
         self.waiting_count += 1;
         self.waiting_value_count += usize::from(gather == Gather::Value);
         self.push(Slot::Waiting(Gathering {
@@ -317,11 +333,6 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
                 self.output.extend_from_slice(&bytes);
             }
         }
-    }
-
-    /// Fails one part of a reply.
-    pub(crate) fn fail(&mut self, sequence: u64, failure: &Failure) -> Option<Complete<B>> {
-        self.deliver(sequence, Part::Failed, failure.to_string().as_bytes())
     }
 
     /// The number of outstanding replies.
@@ -488,7 +499,7 @@ mod tests {
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
         replies.deliver(first, Part::Count(true), b"");
-        replies.fail(first, &Failure::CoreStopped);
+        replies.deliver(first, Part::Failed, Failure::CoreStopped.to_string().as_bytes());
         assert!(output(&mut replies).ends_with("+NEXT\r\n"));
         assert!(replies.are_over());
     }

@@ -129,12 +129,18 @@ pub struct Versioned {
     pub expires_at: Option<WallTime>,
 }
 
+impl From<Record<'_>> for Versioned {
+    fn from(Record { value, version, expires_at }: Record<'_>) -> Self {
+        Self { value: value.to_vec(), version, expires_at }
+    }
+}
+
 /// Where the writes of commands are kept, if not in the store.
 enum Aside {
     /// A command is run to find out what it would do.
     Stage(Box<dry_run::Stage>),
     /// Several commands are applied as one.
-    Block(Box<overlay::Block>),
+    Block(overlay::Block),
 }
 
 /// A range of tokens and its store. Not `Send`: it stays on its core.
@@ -195,15 +201,28 @@ impl<'a> Key<'a> {
     }
 }
 
+/// The settings that all shards of a node share.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardOptions {
+    /// The key that tokens are computed with.
+    pub(crate) token_key: TokenKey,
+    /// When a write counts as done.
+    pub(crate) durability: Durability,
+    /// Longer values are refused.
+    pub(crate) value_bytes_max: usize,
+    /// Length of the longest value that any shard was ever given, and at least [`SMALL_VALUE_BYTES`].
+    pub(crate) longest_value: Arc<AtomicUsize>,
+}
+
 impl Shard {
     pub(crate) fn new(
         index: u16,
         count: u16,
         storage: Box<dyn Storage>,
-        durability: Durability,
-        token_key: TokenKey,
-        (value_bytes_max, longest_value): (usize, Arc<AtomicUsize>),
+        options: ShardOptions,
+        effort: Effort,
     ) -> Self {
+        let ShardOptions { token_key, durability, value_bytes_max, longest_value } = options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
         Self {
@@ -215,7 +234,7 @@ impl Shard {
             now: WallTime::EPOCH,
             value_bytes_max,
             longest_value,
-            effort: Effort::default(),
+            effort,
             scratch: Vec::new(),
             has_log: storage.log_stats().is_some(),
             is_followed: false,
@@ -257,7 +276,7 @@ impl Shard {
     /// Reads the wall clock again. A closure that uses a shard for milliseconds calls it, so that
     /// values expire on time.
     pub fn refresh_time(&mut self) {
-        self.now = crate::runtime::wall_time();
+        self.now = self.effort.clock().wall();
     }
 
     /// The value of `key`, borrowed from the store.
@@ -318,11 +337,7 @@ impl Shard {
     /// As [`Shard::get`].
     pub fn get_versioned(&mut self, key: &[u8]) -> Result<Option<Versioned>, Error> {
         let key = self.own(key)?;
-        Ok(self.read(key)?.map(|record| Versioned {
-            value: record.value.to_vec(),
-            version: record.version,
-            expires_at: record.expires_at,
-        }))
+        Ok(self.read(key)?.map(Versioned::from))
     }
 
     /// Sets `key` to a value that does not expire.

@@ -12,10 +12,6 @@ use gridkv_storage::Record;
 use super::{Aside, Shard, Versioned};
 use crate::core::error::Error;
 
-/// The work of one part of a large block's writes, and that of a write besides its value, in bytes.
-pub(crate) const PART_COST: usize = 8 << 20;
-pub(crate) const WRITE_COST: usize = 4 << 10;
-
 /// A key with its record, whichever shard owns it.
 #[derive(Clone)]
 pub(crate) struct Found {
@@ -54,7 +50,7 @@ struct Write {
 
 impl Block {
     /// A block that has read these records.
-    pub(crate) fn of(found: Vec<Found>) -> Self {
+    pub(crate) fn of(found: impl IntoIterator<Item = Found>) -> Self {
         let read = |Found { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
@@ -64,14 +60,13 @@ impl Block {
         Self { writes: found.into_iter().map(read).collect(), ..Self::default() }
     }
 
-    /// What it has written.
+    /// Its writes, in the order in which they were made.
     pub(crate) fn into_written(self) -> Vec<Written> {
         let new = self.writes.into_iter().filter(|(_, write)| write.is_new);
-        let written = new.map(|(key, Write { token, value, expires_at, .. })| Written {
-            key,
-            token,
-            value,
-            expires_at,
+        let mut new: Vec<_> = new.collect();
+        new.sort_unstable_by_key(|(_, write)| write.version);
+        let written = new.into_iter().map(|(key, Write { token, value, expires_at, .. })| {
+            Written { key, token, value, expires_at }
         });
         written.collect()
     }
@@ -138,21 +133,6 @@ impl Block {
 }
 
 impl Shard {
-    /// Runs `work` on the records of keys that may belong to other shards. Returns its result and its writes.
-    ///
-    /// # Errors
-    ///
-    /// The errors of `work`, which uses no other keys.
-    pub(crate) fn apart<T>(
-        &mut self,
-        found: Vec<Found>,
-        work: impl FnOnce(&mut Self) -> Result<T, Error>,
-    ) -> Result<(T, Vec<Written>), Error> {
-        let mut block = Block::of(found);
-        let result = self.with_block(&mut block, work);
-        Ok((result?, block.into_written()))
-    }
-
     /// Runs `work` on a block that was begun before, and leaves it unwritten.
     pub(crate) fn with_block<T>(
         &mut self,
@@ -165,31 +145,44 @@ impl Shard {
         result
     }
 
-    pub(crate) fn resume_block(&mut self, block: Block) {
+    fn resume_block(&mut self, block: Block) {
         assert!(self.aside.is_none(), "one block at a time");
-        self.aside = Some(Aside::Block(Box::new(block)));
+        self.aside = Some(Aside::Block(block));
     }
 
-    pub(crate) fn suspend_block(&mut self) -> Block {
+    fn suspend_block(&mut self) -> Block {
         let Some(Aside::Block(block)) = self.aside.take() else { unreachable!("it was put there") };
-        *block
+        block
     }
 
-    /// Applies writes of a block that was admitted: all of them at once if a crash could divide them, otherwise the
-    /// next ones. Returns whether none is left.
-    pub(crate) fn write_part(&mut self, block: &mut Block) -> bool {
-        let (mut part, mut left) = (Block::default(), PART_COST);
-        while let Some((key, mut write)) =
-            if left > 0 || self.has_log { block.writes.pop_first() } else { None }
-        {
-            left = left.saturating_sub(WRITE_COST + write.value.as_ref().map_or(0, Vec::len));
-            // Something may have been written since, by work that waits for no claim.
-            write.version = self.clock.tick(self.now);
-            part.writes.insert(key, write);
+    /// Gives new versions to those of `writes` that belong to this shard.
+    pub(crate) fn stamp<'w>(&mut self, writes: &'w [Written]) -> Vec<(Token, Mutation<'w>)> {
+        let mut mutations = Vec::with_capacity(writes.len());
+        for write in writes.iter().filter(|write| self.range.contains(write.token)) {
+            let (value, version) = (write.value.as_deref(), self.clock.tick(self.now));
+            mutations.push((
+                write.token,
+                Mutation { key: &write.key, value, version, expires_at: write.expires_at },
+            ));
         }
-        self.resume_block(part);
-        self.close_block(true);
-        block.writes.is_empty()
+        mutations
+    }
+
+    /// Checks that mutations can be applied now. Fails like [`Shard::write`].
+    pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
+        if mutations.is_empty() {
+            return Ok(());
+        }
+        let admitted = self.replicated.store_mut().admit(mutations, self.now);
+        admitted.map_err(|refused| self.refused(refused))
+    }
+
+    /// Applies mutations that were admitted. After a crash all of them are there, or none.
+    pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
+        if !mutations.is_empty() {
+            self.replicated.apply_all(mutations, self.now);
+            self.hold_written();
+        }
     }
 
     /// Runs `work`, and writes all its changes at once, or none if it fails. After a crash either all of them are
@@ -232,22 +225,17 @@ impl Shard {
     ///
     /// As [`Shard::write`]; [`Error::Busy`] if the block must be run again.
     pub(crate) fn admit_block(&mut self) -> Result<(), Error> {
-        let Some(Aside::Block(block)) = &self.aside else { unreachable!("it was opened") };
-        if block.writes.is_empty() {
-            return Ok(());
-        }
-        let admitted = self.replicated.store_mut().admit(&block.mutations(), self.now);
-        admitted.map_err(|refused| self.refused(refused))
+        let block = self.suspend_block();
+        let admitted = self.admit(&block.mutations());
+        self.resume_block(block);
+        admitted
     }
 
     /// Applies the writes of the block, which were just admitted, or drops them.
     pub(crate) fn close_block(&mut self, applies: bool) {
         let block = self.suspend_block();
-        if applies && !block.writes.is_empty() {
-            self.replicated.apply_all(&block.mutations(), self.now);
-            if self.has_log {
-                self.note_write();
-            }
+        if applies {
+            self.apply_all(&block.mutations());
         }
     }
 }

@@ -7,6 +7,7 @@ use gridkv_storage::replicated::Answer;
 use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;
+use crate::core::error::Error;
 use crate::core::reply_to::Source;
 use crate::core::wait::Wait;
 
@@ -126,7 +127,7 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::set`].
-    pub(crate) fn clear_through(&mut self, version: Version) -> Result<(), crate::Error> {
+    pub(crate) fn clear_through(&mut self, version: Version) -> Result<(), Error> {
         if self.replicated.store().cleared() >= version {
             return Ok(());
         }

@@ -14,10 +14,13 @@ use gridkv_storage::{
 use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::core::account::Effort;
 use crate::core::error::Error;
-use crate::core::wait::{Hold, HoldState, Wait, Waits};
+use crate::core::wait::{Done, Hold, HoldState, Wait, Waits};
 
 /// Keys that a call may lack at the same time. It asks for further ones when it is run again.
 const LACKED_COUNT_MAX: usize = 16 << 10;
+
+/// The most that the values may have together which a transaction asks the disk for at a time.
+const LACKED_BYTES_MAX: usize = 256 << 20;
 
 /// What a call needs before it can be run.
 #[derive(Debug, Default)]
@@ -311,19 +314,14 @@ impl Shard {
         }
     }
 
-    /// Counts the bytes of values that are read and written in `effort`.
-    pub(crate) fn set_effort(&mut self, effort: Effort) {
-        self.effort = effort;
+    pub(crate) const fn effort(&self) -> &Effort {
+        &self.effort
     }
 
-    /// Counts work that was timed.
-    pub(crate) fn add_time(&self, took: Duration) {
-        self.effort.add_time(took);
-    }
-
-    /// Whether the turn has taken enough work.
-    pub(crate) fn is_spent(&self) -> bool {
-        self.effort.is_spent()
+    /// Whether the current call lacks as many records as may be read at a time.
+    pub(crate) fn lacks_enough(&self) -> bool {
+        let value_bytes = self.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
+        self.lacks.records.len() * value_bytes >= LACKED_BYTES_MAX
     }
 
     pub(crate) fn set_now(&mut self, now: WallTime) {
@@ -467,11 +465,6 @@ impl Shard {
         }
     }
 
-    /// Whether writes must be durable before they are acknowledged.
-    pub(crate) fn holds_writes(&self) -> bool {
-        self.has_log && self.durability == Durability::Commit
-    }
-
     pub(super) fn note_write(&mut self) {
         self.appended = self.replicated.store().appended();
         if self.write_durability == Durability::Commit {
@@ -480,6 +473,14 @@ impl Shard {
             }
             self.hold_until(self.appended);
         }
+    }
+
+    /// Runs a call. Returns `None` when it lacks a record or room: then it has changed nothing, and must be run again.
+    #[inline]
+    pub(crate) fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Done<T>> {
+        let result = work(self);
+        let hold = self.take_hold();
+        self.lacks.is_empty().then_some(Done { result, hold })
     }
 
     /// Holds this call's answer until its writes are durable, whichever of its runs has made them.

@@ -184,7 +184,7 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
         None => 10,
     };
     let refusals = refusals.latest(count);
-    let now = crate::runtime::wall_time().as_millis();
+    let now = crate::runtime::clock::wall_time().as_millis();
     call.reply.array(refusals.len());
     for refusal in &refusals {
         let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);

@@ -20,7 +20,6 @@ use crate::core::commands::failure::Failure;
 use crate::core::commands::strings::len_integer;
 use crate::core::commands::{integer, is_word, text};
 use crate::core::error::Error;
-use crate::core::job::Tokens;
 use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::health::Verdict;
@@ -287,7 +286,7 @@ async fn step<T: Send + 'static>(
         })?;
         Ok((notes, next.filter(|next| *next <= slot.last())))
     };
-    handle.again_on(handle.node().layout.core_of(from), Tokens::new(), work).await
+    handle.again_on(handle.node().layout.core_of(from), work).await
 }
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: for this connection, from now on.
@@ -358,7 +357,7 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
     for word in &call.arguments[1..] {
         integer(word)?;
     }
-    let is_durable = call.world.shards.have_logs()
+    let is_durable = call.world.core.shards.have_logs()
         && call.world.settings.durability == gridkv_storage::Durability::Commit;
     let count = if is_durable { replica_count(call) } else { 0 };
     call.reply.array(2);

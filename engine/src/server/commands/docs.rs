@@ -315,7 +315,7 @@ fn keys_of<'w>(
     if keys.is_empty() {
         return Err(Failure::text("ERR The command has no key arguments"));
     }
-    Ok((command, keys))
+    Ok((command, keys.into_vec()))
 }
 
 /// `CLIENT HELP` and the like, and the error for an unknown subcommand.

@@ -47,9 +47,9 @@ pub(crate) async fn big_keys(
     let measure = move |core: &mut Runtime| {
         let mut found = Vec::new();
         for bytes in &wanted {
-            let key = Key::new(core.world.shards.token_key(), bytes);
-            if core.world.shards.owns(key.token) {
-                found.push((bytes.clone(), core.world.shards.of(key.token).record_bytes(key)));
+            let key = Key::new(core.world.core.shards.token_key(), bytes);
+            if core.world.core.shards.owns(key.token) {
+                found.push((bytes.clone(), core.world.core.shards.of(key.token).record_bytes(key)));
             }
         }
         found

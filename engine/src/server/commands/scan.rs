@@ -20,7 +20,6 @@ use crate::core::commands::strings::len_integer;
 use crate::core::commands::{integer, is_word};
 use crate::core::error::Error;
 use crate::core::glob;
-use crate::core::job::Tokens;
 use crate::core::shards::Shards;
 use crate::core::walk::Cursor;
 use crate::handle::Handle;
@@ -329,7 +328,7 @@ async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
     let layout = handle.node().layout;
     let first = ShardRange::new(shard, layout.shard_count).first();
     let work = move |shards: &mut Shards| shards.of(first).random_key();
-    handle.again_on(layout.core_of(first), Tokens::new(), work).await
+    handle.again_on(layout.core_of(first), work).await
 }
 
 /// `DBSIZE`
@@ -379,7 +378,7 @@ pub(super) fn flush(call: TaskCall) -> Task {
             _ => return Err(Failure::Syntax),
         }
         if !call.handle.is_replicated() || !replicated::is_empty(&call.handle).await? {
-            call.handle.clear_from(Some(call.core)).await?;
+            call.handle.clear().await?;
         }
         call.reply_ok();
         Ok(())

@@ -14,7 +14,7 @@ pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output 
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
-    crate::core::scripts::lua::check(text)?;
+    crate::core::scripts::lua::check(call.world.core.effort().clock(), text)?;
     let digest = call.world.node.scripts.add(text);
     call.reply.bulk(digest.as_bytes());
     Ok(())

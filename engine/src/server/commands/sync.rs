@@ -20,11 +20,11 @@ use crate::core::commands::{is_word, text};
 use crate::core::error::Error;
 use crate::core::rdb::Writer;
 use crate::core::shard::Versioned;
+use crate::core::shards::{Shards, for_all};
 use crate::core::walk::Cursor;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::tasks::pause;
-use crate::server::block::steps::read_some;
 
 /// While a client has not read this many bytes, no further piece is made.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
@@ -80,11 +80,19 @@ async fn read(
     let core = core_of(handle.token_of(keys.last().expect("there are some")));
     // The keys of a page are in the order of cores.
     let own = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
-    let own = keys.split_off(keys.len() - own);
-    let own = own.into_iter().map(|key| (handle.token_of(&key), key)).collect();
-    let (mut own, records) = read_some(handle, core, own).await?;
-    keys.extend(own.split_off(records.len()).into_iter().map(|(_, key)| key));
-    Ok(own.into_iter().map(|(_, key)| key).zip(records).collect())
+    let mut own = keys.split_off(keys.len() - own);
+    // At least one, and as many as a turn can take. All that are on disk are asked for together.
+    let read = move |shards: &mut Shards| {
+        let (effort, rest) = (shards.effort().clone(), own.iter().enumerate());
+        let fitting = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
+        let records = for_all(fitting, |(_, key)| {
+            shards.of(shards.token_key().token(key)).get_versioned(key)
+        })?;
+        Ok((std::mem::take(&mut own), records))
+    };
+    let (mut own, records) = handle.again_on(core, read).await?;
+    keys.extend(own.split_off(records.len()));
+    Ok(own.into_iter().zip(records).collect())
 }
 
 /// The results of futures that run at the same time, in order.

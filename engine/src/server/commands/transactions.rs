@@ -10,13 +10,13 @@ use gridkv_cluster::Version;
 
 use super::{SessionCall, TaskCall};
 use crate::core::account::{ENTRY_BYTES, Owner, Share};
-use crate::core::block::{Block, Watch};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::{Command, Run};
 use crate::core::error::Error;
 use crate::core::job::Access;
 use crate::core::shard::Key;
 use crate::core::shards::{Shards, for_all};
+use crate::core::transaction::{Transaction, Watch};
 use crate::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -24,7 +24,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// The requests that a client has queued since MULTI.
 #[derive(Debug)]
 pub(crate) struct Multi {
-    pub(crate) block: Block,
+    pub(crate) block: Transaction,
     /// Whether a request was refused, so that EXEC runs none.
     pub(crate) is_broken: bool,
     /// Counts its memory while it is queued.
@@ -72,7 +72,7 @@ impl Watches {
 
 impl Multi {
     fn new(owner: &Owner) -> Self {
-        Self { block: Block::of_multi(), is_broken: false, share: owner.share() }
+        Self { block: Transaction::of_multi(), is_broken: false, share: owner.share() }
     }
 }
 
@@ -141,14 +141,13 @@ async fn versions_of(
     // All cores at the same time.
     let mut answers = Vec::with_capacity(by_core.len());
     for (core, keys) in by_core {
-        let tokens = keys.iter().map(|key| handle.token_of(key)).collect();
         let find = move |shards: &mut Shards| {
             for_all(&keys, |bytes| {
                 let key = Key::new(shards.token_key(), bytes);
                 Ok((bytes.clone(), shards.of(key.token).version_of(key)?))
             })
         };
-        answers.push(handle.start_again_on(core, tokens, find).await?);
+        answers.push(handle.start_again_on(core, find).await?);
     }
     for answer in answers {
         versions.extend(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);

@@ -11,16 +11,15 @@
 //!   another client may for a moment see some keys of a set that is then given up, and another
 //!   `MSETNX` that finds such a key fails.
 //!
-//! `LCS` reads each value in one step.
+//! `LCS` reads both values as one on one node, and one after the other in a cluster.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
-use gridkv_cluster::Version;
-use gridkv_core::resp::Reply;
+use gridkv_cluster::{Token, Version};
+use gridkv_core::resp::{Reply, Value, parse_reply};
 
 use super::TaskCall;
-use crate::core::block::Block;
 use crate::core::commands::bits::{Combined, Operation};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::multi_key::{
@@ -31,8 +30,9 @@ use crate::core::commands::table::command_of;
 use crate::core::commands::{integer, is_word};
 use crate::core::shard::overlay::{Found, Written};
 use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome};
+use crate::core::shards::Shards;
+use crate::core::transaction::Transaction;
 use crate::handle::Handle;
-use crate::server::block::steps::run_on_found;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 type Task = Pin<Box<dyn Future<Output = Result>>>;
@@ -150,10 +150,12 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
             let record = call.handle.get_versioned(key).await?;
             found.push(Found { token: call.handle.token_of(key), key: key.to_vec(), record });
         }
-        let core = call.handle.node().layout.core_of(found[0].token);
-        let block = Block::of(command, &words);
+        let token = found.first().map_or(Token::MIN, |found| found.token);
+        let mut transaction = Transaction::of(command, &words);
+        transaction.protocol = call.protocol;
+        let run = move |shards: &mut Shards| transaction.run_on_copies(shards.of(token), found);
         let (reply, written) =
-            run_on_found(&call.handle, core, block, found, call.protocol).await?;
+            call.handle.on_shards(call.handle.node().layout.core_of(token), run).await??;
         for Written { key, value, expires_at, .. } in written {
             let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
             match value {
@@ -188,8 +190,7 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
     const CELL_COUNT_MAX: usize = 16 << 20;
     Box::pin(async move {
         let options = parse_lcs(&call.arguments[3..])?;
-        let a = call.handle.get(&call.arguments[1]).await?.unwrap_or_default();
-        let b = call.handle.get(&call.arguments[2]).await?.unwrap_or_default();
+        let [a, b] = read_both(&call).await?;
         if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
             return Err(Failure::text(format!(
                 "ERR Insufficient memory, transient memory for LCS exceeds {} MiB",
@@ -210,6 +211,27 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
         }
         Ok(())
     })
+}
+
+/// The values of the first two arguments; empty for a key without one.
+async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
+    let (a, b) = (&call.arguments[1], &call.arguments[2]);
+    if call.handle.is_replicated() {
+        return Ok(
+            [call.handle.get(a).await?, call.handle.get(b).await?].map(Option::unwrap_or_default)
+        );
+    }
+    let both =
+        Transaction::of(command_of(b"mget", || None).expect("MGET is a command"), &[b"mget", a, b]);
+    let reply =
+        call.handle.transact(call.core, |core, on_end| core.begin_with(both, on_end)).await?;
+    let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
+        return Err(Failure::text("ERR the values are too long to compare"));
+    };
+    Ok([0, 1].map(|at| match &mut values[at] {
+        Value::Bulk(value) => std::mem::take(value),
+        _ => Vec::new(),
+    }))
 }
 
 fn parse_lcs(words: &[Vec<u8>]) -> Result<LcsOptions> {

@@ -12,6 +12,7 @@
 //! - Invalid requests end the connection, after an error with the reason.
 
 mod client;
+mod reads;
 mod run;
 mod subscribing;
 mod transaction;
@@ -23,6 +24,7 @@ use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
+use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
@@ -148,6 +150,7 @@ pub(crate) struct Session {
     /// The remaining requests of a block, and whether one of these is being served.
     steps: Option<Steps>,
     is_in_steps: bool,
+    reads: Reads,
     /// The reply that must be complete before the next request is begun.
     barrier: Option<u64>,
     /// Whether all replies must be complete before the next request is begun.
@@ -184,6 +187,7 @@ impl Session {
             piecewise: None,
             steps: None,
             is_in_steps: false,
+            reads: Reads::None,
             barrier: None,
             awaits_all: false,
             window: WINDOW_START,
@@ -226,13 +230,17 @@ impl Session {
             if self.phase != Phase::Serving || !self.follow_users(world) {
                 return (input.len(), Pause::Input);
             }
+            // Without further input the socket is not paused, which would cost two operations of the ring.
+            if consumed == input.len() && self.barrier.is_some() {
+                return (consumed, Pause::Input);
+            }
             if let Some(pause) = self.hindrance(world) {
                 self.parser = Parser::new();
                 return (consumed, pause);
             }
             if let Some(piecewise) = &self.piecewise {
                 let (command, key) = piecewise.next(&input[consumed..]);
-                let token = world.shards.token_key().token(key);
+                let token = world.core.shards.token_key().token(key);
                 if let Some(pause) = blocks(world, command, token) {
                     return (consumed, pause);
                 }
@@ -248,6 +256,7 @@ impl Session {
             let (count, parsed_to, stop) = self.parse(world, input, consumed, &mut batch);
             let served = self.execute(world, input, &mut batch.requests[..count]);
             world.batch = batch;
+            self.send_reads(world);
             if let Some((served_to, pause)) = served {
                 // Only a part of the batch has run: the rest is parsed again when there is room.
                 self.parser = Parser::new();
@@ -308,7 +317,7 @@ impl Session {
         batch: &mut ParsedRequests,
     ) -> (usize, usize, Stop) {
         let limits = self.limits(world);
-        let token_key = world.shards.token_key();
+        let token_key = world.core.shards.token_key();
         let mut count = 0;
         let mut tokens: SmallVec<[Token; BATCH_COUNT]> = SmallVec::new();
         let stop = loop {
@@ -354,7 +363,7 @@ impl Session {
             }
         };
         if tokens.len() > 1 {
-            world.shards.prefetch(&tokens);
+            world.core.shards.prefetch(&tokens);
         }
         (count, consumed, stop)
     }
@@ -394,10 +403,11 @@ impl Session {
             if self.phase != Phase::Serving {
                 return None;
             }
+            let joins_reads = self.joins_reads(world, parsed.command, parsed.arguments.len());
             if self.hindrance(world).is_some() {
                 return Some((parsed.start, None));
             }
-            if world.effort.is_spent() {
+            if world.core.effort().is_spent() {
                 return Some((parsed.start, Some(Pause::Turn)));
             }
             if let Some(command) = parsed.command
@@ -405,18 +415,14 @@ impl Session {
             {
                 return Some((parsed.start, Some(pause)));
             }
-            // A task reaches other cores on a separate way, which could be faster, so earlier
-            // requests are answered first.
-            let has_own_way = parsed.command.is_some_and(Command::has_own_way);
-            let is_due = self.replies.waiting_count() > 0;
-            self.awaits_all = (has_own_way || self.is_in_steps) && is_due;
+            self.awaits_all = !joins_reads && self.must_await_all(world, parsed);
             if self.awaits_all {
                 return Some((parsed.start, None));
             }
             let request = &input[parsed.start..parsed.end];
             let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
             world.counters.commands += 1;
-            world.effort.add(Effort::REQUEST + request.len());
+            world.core.effort().add(Effort::REQUEST + request.len());
             self.replies.begin();
             let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
                 self.refuse_unknown(world, &arguments);
@@ -432,7 +438,8 @@ impl Session {
                 self.deny(world, denied);
             } else {
                 world.latencies.begin(command);
-                self.admit(world, (command, command), parsed.token, &arguments, request.len());
+                let about = self.about(command, parsed.token);
+                self.admit(world, about, command, &arguments, request.len());
             }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = world.counters.errors.total > errors_before;
@@ -452,6 +459,17 @@ impl Session {
             self.end_request();
         }
         None
+    }
+
+    /// Tasks and transactions reach other cores on ways of their own, which could be faster, so earlier requests are
+    /// answered first.
+    #[inline]
+    fn must_await_all(&self, world: &World, parsed: &Parsed) -> bool {
+        let has_own_way = |command: &Command| {
+            command.has_own_way() || reads::is_isolated(world, command, parsed.arguments.len())
+        };
+        self.replies.waiting_count() > 0
+            && (self.is_in_steps || parsed.command.is_some_and(has_own_way))
     }
 
     /// The reason why a client may not send a request, whoever its user is.
@@ -514,14 +532,6 @@ impl Session {
             self.barrier = None;
         }
         self.replies.deliver_pieces(sequence, pieces)
-    }
-
-    /// Fails a reply that will not come, because the core that was asked has stopped.
-    pub(super) fn give_up(&mut self, sequence: u64) {
-        self.replies.fail(sequence, &Failure::CoreStopped);
-        if self.barrier == Some(sequence) {
-            self.barrier = None;
-        }
     }
 
     /// Looks up the client's user again if users have changed. Returns `false` if the client is disconnected, because
@@ -630,11 +640,11 @@ fn blocks(world: &World, command: &Command, token: Token) -> Option<Pause> {
     if world.is_full() {
         return Some(Pause::Full);
     }
-    if command.is_barrier() || world.shards.layout().core_count == 1 {
+    if command.is_barrier() || world.core.shards.layout().core_count == 1 {
         return None;
     }
-    let core = world.shards.core_of(token);
-    if world.links.has_room(core) { None } else { Some(Pause::Room) }
+    let core = world.core.shards.core_of(token);
+    if world.core.has_room_for(core) { None } else { Some(Pause::Room) }
 }
 
 enum Stop {

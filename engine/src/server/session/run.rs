@@ -7,18 +7,14 @@ use gridkv_cluster::Token;
 use gridkv_core::resp::{Arguments, Reply};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session};
-use crate::core::block::Block;
+use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::table::place_of;
 use crate::core::commands::{Command, Each, Flag, Run, text};
-use crate::core::disk_queue::Parked;
-use crate::core::forward::About;
-use crate::core::replication::Incoming;
 use crate::core::replies::Gather;
 use crate::core::reply_to::{Asker, Part, Waiter};
-use crate::core::request::Request;
-use crate::core::wait::Hold;
+use crate::core::request::About;
+use crate::core::wait::{Done, Hold};
 use crate::handle::Handle;
 use crate::runtime::World;
 use crate::runtime::tasks::{Urgency, pause};
@@ -59,43 +55,29 @@ impl Session {
     pub(super) fn begin(
         &mut self,
         world: &mut World,
-        command: &'static Command,
-        token: Token,
+        about: About,
         arguments: &[&[u8]],
         request_bytes: usize,
     ) {
+        let command = about.command;
         if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
-            return self.run(world, command, token, arguments);
+            return self.run(world, about, arguments);
         }
         let before = Instant::now();
-        self.run(world, command, token, arguments);
+        self.run(world, about, arguments);
         let took = before.elapsed();
-        world.effort.add_time(took);
+        world.core.effort().add_time(took);
         world.turns.note_command(command.name, took);
         world.note_time(took, arguments, &self.client);
     }
 
-    pub(super) fn run(
-        &mut self,
-        world: &mut World,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
+    pub(super) fn run(&mut self, world: &mut World, about: About, arguments: &[&[u8]]) {
+        let command = about.command;
         match command.run {
             Run::Container => {
                 self.run_session(world, arguments, |call| docs::container(call, command));
             }
-            Run::Key(_) => {
-                let core = world.shards.core_of(token);
-                if core == world.id {
-                    self.run_local(world, command, token, arguments);
-                } else {
-                    let gather = command.gather_of(arguments);
-                    let sequence = self.wait(world, (gather, 1), arguments);
-                    self.ask(world, core, sequence, command, token, arguments);
-                }
-            }
+            Run::Key(_) => self.run_key(world, about, arguments),
             Run::Each(each) => self.run_each(world, command, each, arguments),
             Run::Session | Run::Task => self.run_handler(world, command, arguments),
             Run::Exec => self.exec(world),
@@ -107,10 +89,7 @@ impl Session {
                 self.unsubscribe(world, arguments, are_patterns);
             }
             Run::Digest => unreachable!("it was replaced by its script"),
-            Run::Joint(..) => {
-                let block = (Block::of(command, arguments), world.kept.all.weigh(0));
-                self.run_block(world, block, Vec::new());
-            }
+            Run::Joint(_) => self.run_atomic(world, command, arguments),
         }
     }
 
@@ -119,11 +98,30 @@ impl Session {
     pub(super) fn wait(
         &mut self,
         world: &mut World,
-        (gather, part_count): (Gather, u32),
+        gather: Gather,
+        part_count: u32,
         words: &[&[u8]],
-    ) -> u64 {
+    ) -> Waiter {
         let (protocol, begun) = (self.client.protocol, world.latencies.later(words));
-        self.replies.wait(gather, protocol, part_count, self.is_mute(), begun)
+        let sequence = self.replies.wait(gather, protocol, part_count, self.is_mute(), begun);
+        self.waiter(sequence)
+    }
+
+    /// The same, for a reply that later requests wait for.
+    pub(super) fn wait_alone(&mut self, world: &mut World, words: &[&[u8]]) -> Waiter {
+        let waiter = self.wait(world, Gather::One, 1, words);
+        self.barrier = Some(waiter.sequence);
+        waiter
+    }
+
+    #[inline]
+    pub(super) fn waiter(&self, sequence: u64) -> Waiter {
+        Waiter { connection: self.connection.into(), sequence }
+    }
+
+    #[inline]
+    pub(super) const fn about(&self, command: &'static Command, token: Token) -> About {
+        About { command, protocol: self.client.protocol, token, level: self.client.level }
     }
 
     /// Runs a command about the connection, or starts the task of a command.
@@ -139,9 +137,7 @@ impl Session {
             Handler::Task(run, urgency) => (run, urgency),
         };
         let protocol = self.client.protocol;
-        let sequence = self.wait(world, (Gather::One, 1), arguments);
-        self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection.into(), sequence };
+        let waiter = self.wait_alone(world, arguments);
         let call = TaskCall {
             waiter,
             core: world.id,
@@ -161,9 +157,7 @@ impl Session {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let sequence = self.wait(world, (Gather::One, 1), &[]);
-        self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection.into(), sequence };
+        let waiter = self.wait_alone(world, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
         world.tasks.spawn(waiter, (Urgency::Client, "auth"), async move {
@@ -196,106 +190,45 @@ impl Session {
         }
     }
 
-    /// Runs a request with a single reply on this core, or parks it.
+    /// Runs a request on one key, or a part with a reply of its own.
     #[inline]
-    fn run_local(
-        &mut self,
-        world: &mut World,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
-        if world.is_replicated() {
-            return self.defer(world, None, command, token, arguments);
-        }
-        if world.parking.holds_up(token) {
-            return self.park(world, None, command, token, arguments);
-        }
-        let protocol = self.client.protocol;
+    fn run_key(&mut self, world: &mut World, about: About, arguments: &[&[u8]]) {
+        let waiter = self.waiter(self.replies.next_sequence());
         let out = self.replies.buffer();
         let before = out.len();
-        let shard = world.shards.of(token);
-        let part = command.run_part(shard, token, arguments, out, protocol);
-        if part == Part::Wait {
-            return self.park(world, None, command, token, arguments);
+        if let Some(Done { result, hold }) =
+            world.core.run(about, arguments, Asker::Client(waiter), out)
+        {
+            return self.end_local(world, before, result, hold);
         }
-        let hold = shard.take_hold();
-        self.end_local(world, before, part, hold);
+        world.counters.forwarded += u64::from(!world.core.shards.owns(about.token));
+        let reserved = self.wait(world, about.command.gather_of(arguments), 1, arguments);
+        assert_eq!(reserved, waiter, "a late reply has the place that the core was told");
     }
 
-    /// Runs one part of the reply `sequence` on this core, or parks it.
-    fn run_local_part(
-        &mut self,
-        world: &mut World,
-        sequence: u64,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
-        if world.is_replicated() {
-            return self.defer(world, Some(sequence), command, token, arguments);
-        }
-        if world.parking.holds_up(token) {
-            return self.park(world, Some(sequence), command, token, arguments);
-        }
-        let mut out = Vec::new();
-        let shard = world.shards.of(token);
-        let part = command.run_part(shard, token, arguments, &mut out, self.client.protocol);
-        if part == Part::Wait {
-            return self.park(world, Some(sequence), command, token, arguments);
-        }
-        match shard.take_hold() {
-            None => {
-                if let Some(complete) = self.replies.deliver(sequence, part, &out) {
+    /// Runs one part of the reply `sequence`.
+    fn run_part(&mut self, world: &mut World, about: About, arguments: &[&[u8]], sequence: u64) {
+        let (asker, mut out) = (Asker::Client(self.waiter(sequence)), Vec::new());
+        match world.core.run(about, arguments, asker, &mut out) {
+            None => world.counters.forwarded += u64::from(!world.core.shards.owns(about.token)),
+            Some(Done { result, hold: None }) => {
+                if let Some(complete) = self.replies.deliver(sequence, result, &out) {
                     world.complete(complete, &self.client);
                 }
             }
-            Some(hold) => {
-                let waiter = Waiter { connection: self.connection.into(), sequence };
-                world.held.part(hold, Asker::Client(waiter), part, &out);
-            }
+            Some(done) => world.core.answer_when_durable(asker, &done, &out),
         }
-    }
-
-    /// Passes a request for a key with copies on other nodes to the cluster: a part of the reply
-    /// `sequence`, or a reply of its own.
-    fn defer(
-        &mut self,
-        world: &mut World,
-        sequence: Option<u64>,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
-        let protocol = self.client.protocol;
-        let gather = command.gather_of(arguments);
-        let sequence = sequence.unwrap_or_else(|| self.wait(world, (gather, 1), arguments));
-        let asker = Asker::Client(Waiter { connection: self.connection.into(), sequence });
-        let request = Request::new(&world.waiting, asker, command, protocol, token, arguments);
-        world.ask_cluster(Incoming::request(request, self.client.level));
-    }
-
-    /// Parks a request that cannot run yet: a part of the reply `sequence`, or a reply of its own.
-    #[cold]
-    fn park(
-        &mut self,
-        world: &mut World,
-        sequence: Option<u64>,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
-        let protocol = self.client.protocol;
-        let gather = command.gather_of(arguments);
-        let sequence = sequence.unwrap_or_else(|| self.wait(world, (gather, 1), arguments));
-        let asker = Asker::Client(Waiter { connection: self.connection.into(), sequence });
-        let request = Request::new(&world.waiting, asker, command, protocol, token, arguments);
-        world.park(token, Parked::Request(request));
     }
 
     /// Finishes the reply of a part that ran here. The reply begins at `before` in the buffer.
     #[inline]
-    fn end_local(&mut self, world: &mut World, before: usize, part: Part, hold: Option<Hold>) {
+    pub(super) fn end_local(
+        &mut self,
+        world: &mut World,
+        before: usize,
+        part: Part,
+        hold: Option<Hold>,
+    ) {
         if part == Part::Failed {
             let out = self.replies.buffer();
             world.counters.errors.count(&out[before..]);
@@ -319,6 +252,11 @@ impl Session {
         each: Each,
         arguments: &[&[u8]],
     ) {
+        if reads::is_isolated(world, command, arguments.len())
+            && self.read_isolated(world, command, arguments)
+        {
+            return;
+        }
         let protocol = self.client.protocol;
         let key_count = command.key_indexes(arguments.len()).count();
         if matches!(each, Each::Set) && arguments.len().is_multiple_of(2) {
@@ -334,7 +272,7 @@ impl Session {
             Each::Count(_) | Each::Set => {
                 let gather = if matches!(each, Each::Set) { Gather::Done } else { Gather::Count };
                 let parts = u32::try_from(key_count).expect("bounded by the parser");
-                Some(self.wait(world, (gather, parts), &arguments[1..]))
+                Some(self.wait(world, gather, parts, &arguments[1..]).sequence)
             }
         };
         let mut next = 1;
@@ -380,59 +318,29 @@ impl Session {
         let (mut next, mut bytes) = (0, 0);
         for keys in arguments.chunks(step * BATCH_COUNT) {
             let tokens: SmallVec<[Token; BATCH_COUNT]> =
-                keys.chunks(step).map(|it| world.shards.token_key().token(it[0])).collect();
-            world.shards.prefetch(&tokens);
+                keys.chunks(step).map(|it| world.core.shards.token_key().token(it[0])).collect();
+            world.core.shards.prefetch(&tokens);
             for (token, part) in tokens.into_iter().zip(keys.chunks(step)) {
                 // The first key is always handled: whether it may be was checked before.
-                let core = world.shards.core_of(token);
+                let core = world.core.shards.core_of(token);
                 let is_over = bytes >= KEY_BYTES_TURN
-                    || world.effort.is_spent()
+                    || world.core.effort().is_spent()
                     || world.is_full()
-                    || !world.links.has_room(core);
+                    || !world.core.has_room_for(core);
                 if next > 0 && (is_over || (sequence.is_none() && self.is_full(world))) {
                     return next;
                 }
                 next += part.len();
                 bytes += part.iter().map(|it| it.len()).sum::<usize>();
-                if sequence.is_none() {
+                let about = self.about(command, token);
+                if let Some(sequence) = sequence {
+                    self.run_part(world, about, part, sequence);
+                } else {
                     self.replies.begin();
-                }
-                if core != world.id {
-                    let sequence =
-                        sequence.unwrap_or_else(|| self.wait(world, (Gather::Value, 1), part));
-                    self.ask(world, core, sequence, command, token, part);
-                    continue;
-                }
-                match sequence {
-                    None => self.run_local(world, command, token, part),
-                    Some(sequence) => {
-                        self.run_local_part(world, sequence, command, token, part);
-                    }
+                    self.run_key(world, about, part);
                 }
             }
         }
         next
-    }
-
-    /// Requests a part of a reply from another core.
-    fn ask(
-        &mut self,
-        world: &mut World,
-        core: usize,
-        sequence: u64,
-        command: &'static Command,
-        token: Token,
-        arguments: &[&[u8]],
-    ) {
-        if world.node.ports[core].is_stopped() {
-            world.counters.errors.count(Failure::CoreStopped.to_string());
-            self.replies.fail(sequence, &Failure::CoreStopped);
-            return;
-        }
-        world.counters.forwarded += 1;
-        let waiter = Waiter { connection: self.connection.into(), sequence };
-        let about =
-            About { command, protocol: self.client.protocol, token, level: self.client.level };
-        world.links.request(core, waiter, about, arguments);
     }
 }

@@ -1,5 +1,7 @@
 //! Queues requests between MULTI and EXEC, and runs blocks.
 
+use std::sync::Arc;
+
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
 use gridkv_core::resp::{Reply, encode_command};
@@ -7,21 +9,17 @@ use smallvec::SmallVec;
 
 use super::Session;
 use crate::core::account::Weight;
-use crate::core::block::{Block, Watch, Words, are_as_they_were, reply_of};
 use crate::core::commands::failure::Failure;
 use crate::core::commands::key_block::words_of;
-use crate::core::commands::scope::Bench;
+use crate::core::commands::scope::Rights;
 use crate::core::commands::table::command_of;
 use crate::core::commands::{Command, Flag, Run};
-use crate::core::error::Error;
-use crate::core::job::Tokens;
-use crate::core::replies::Gather;
-use crate::core::reply_to::Waiter;
-use crate::handle::Handle;
+use crate::core::machine::AtomicRequest;
+use crate::core::reply_to::Part;
+use crate::core::request::About;
+use crate::core::transaction::{Transaction, Words};
+use crate::core::wait::Done;
 use crate::runtime::World;
-use crate::runtime::tasks::Urgency;
-use crate::server::block::steps::{self, Tried};
-use crate::server::block::trip::{self, Asked};
 use crate::server::commands::cluster::parse_level;
 use crate::server::commands::transactions::{is_run_within, may_be_queued};
 
@@ -37,21 +35,10 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    fn new(world: &World, bytes: Vec<u8>, level: Level) -> Self {
+    pub(super) fn new(world: &World, bytes: Vec<u8>, level: Level) -> Self {
         let weight = world.kept.all.weigh(bytes.len());
         Self { bytes, at: 0, level, _weight: weight }
     }
-}
-
-/// The place where a block runs, if it runs as one.
-enum Place {
-    /// On one core. On the client's own core it may run at once.
-    Core {
-        core: usize,
-        tokens: Tokens,
-        at_once: bool,
-    },
-    Cores,
 }
 
 impl Session {
@@ -60,11 +47,12 @@ impl Session {
     pub(super) fn admit(
         &mut self,
         world: &mut World,
-        (command, named): (&'static Command, &'static Command),
-        token: Token,
+        about: About,
+        named: &'static Command,
         words: &[&[u8]],
         request_bytes: usize,
     ) {
+        let command = about.command;
         if matches!(command.run, Run::Digest) {
             return match world.node.scripts.find(words[1]) {
                 Ok(script) => {
@@ -73,7 +61,13 @@ impl Session {
                     let eval = command_of(name, || None).expect("it is in the table");
                     let mut words: Words<'_> = words.into();
                     (words[0], words[1]) = (name, &script);
-                    self.admit(world, (eval, named), token, &words, request_bytes);
+                    self.admit(
+                        world,
+                        About { command: eval, ..about },
+                        named,
+                        &words,
+                        request_bytes,
+                    );
                 }
                 Err(failure) => self.refuse(world, &failure),
             };
@@ -83,9 +77,9 @@ impl Session {
             world.node.scripts.add(words[1]);
         }
         if self.client.multi.is_some() && !is_run_within(command) {
-            self.queue(world, (command, named), words);
+            self.queue(world, command, named, words);
         } else {
-            self.begin(world, command, token, words, request_bytes);
+            self.begin(world, about, words, request_bytes);
         }
     }
 
@@ -107,7 +101,8 @@ impl Session {
     fn queue(
         &mut self,
         world: &mut World,
-        (command, named): (&'static Command, &'static Command),
+        command: &'static Command,
+        named: &'static Command,
         words: &[&[u8]],
     ) {
         if command.name == "watch" {
@@ -124,12 +119,12 @@ impl Session {
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
         if !multi.is_broken {
             if let Err(who) = multi.share.add(bytes) {
-                multi.block = Block::of_multi();
+                multi.block = Transaction::of_multi();
                 multi.share = world.owner(&self.client.user).share();
                 let text = format!("ERR too many bytes wait for EXEC for {who} (input_limit)");
                 return self.refuse(world, &Failure::text(text));
             }
-            multi.block.push((command, named), words);
+            multi.block.push(command, named, words);
         }
         if !self.is_mute() {
             Reply::new(self.replies.buffer(), self.client.protocol).simple("QUEUED");
@@ -141,7 +136,7 @@ impl Session {
         let Some(mut multi) = self.client.multi.take() else {
             return self.refuse(world, &Failure::text("ERR EXEC without MULTI"));
         };
-        let watches = self.client.watches.take();
+        multi.block.watches = self.client.watches.take();
         if multi.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return self.refuse(world, &Failure::text(text));
@@ -149,13 +144,16 @@ impl Session {
         if !self.client.user.is_free() {
             self.check_again(world, &mut multi.block);
         }
-        self.run_block(world, (multi.block, multi.share.into_weight()), watches);
+        self.run_block(world, multi.block);
     }
 
     /// Refuses the queued requests that the client's user may not send any more.
-    fn check_again(&self, world: &World, block: &mut Block) {
-        for index in 0..block.len() {
-            let Err(denied) = block.check(index, &self.client.user) else { continue };
+    fn check_again(&self, world: &World, block: &mut Transaction) {
+        for index in 0..block.request_count() {
+            let Err(denied) = self.client.user.check(block.named(index), &block.words(index))
+            else {
+                continue;
+            };
             let mut refusal = Vec::new();
             Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
             self.note_refusal(world, denied, "multi");
@@ -163,121 +161,91 @@ impl Session {
         }
     }
 
-    /// Runs a block as one, or in steps if that is not possible.
-    pub(super) fn run_block(
+    /// Runs a script, or a command whose keys belong together.
+    pub(super) fn run_atomic(
         &mut self,
         world: &mut World,
-        (mut block, weight): (Block, Weight),
-        watches: Vec<Watch>,
+        command: &'static Command,
+        words: &[&[u8]],
     ) {
-        block.set_user(&self.client.user);
+        if world.is_replicated() {
+            return self.run_block(world, Transaction::of(command, words));
+        }
+        let (rights, protocol) = (self.rights(), self.client.protocol);
+        let request = AtomicRequest { command, words, protocol, rights: rights.as_deref() };
+        let out = self.replies.buffer();
+        let before = out.len();
+        if let Some(Done { hold, .. }) = world.core.attempt_atomic(request, out) {
+            world.counters.errors.count_reply(&out[before..]);
+            return self.end_local(world, before, Part::Reply, hold);
+        }
+        let mut transaction = Transaction::of(command, words);
+        (transaction.rights, transaction.protocol) = (rights, protocol);
+        let waiter = self.wait_alone(world, &[]);
+        world.core.begin(transaction, waiter);
+    }
+
+    /// The rights of the client's scripts; `None` for all.
+    fn rights(&self) -> Option<Arc<dyn Rights>> {
+        if self.client.user.is_free() { None } else { Some(self.client.user.clone()) }
+    }
+
+    /// Runs a transaction as one, or in steps if that is not possible.
+    fn run_block(&mut self, world: &mut World, mut block: Transaction) {
         // A request without keys can be answered by any node.
-        let has_copies = world.is_replicated() && !(block.keys().is_empty() && watches.is_empty());
-        if has_copies || !block.is_joint() {
-            return self.run_apart(world, block, &watches);
+        if (world.is_replicated() && block.keys().next().is_some()) || !block.is_joint() {
+            return self.run_apart(world, block);
         }
+        block.rights = self.rights();
         self.run_keyless(world, &mut block);
-        let place = place_of(world, &block, &watches);
-        let is_near = matches!(place, Place::Core { at_once: true, .. });
-        if is_near && self.run_here(world, &block, &watches) {
-            return;
-        }
-        let (protocol, name) = (self.client.protocol, block.name());
-        let sequence = self.wait(world, (Gather::One, 1), &[]);
-        self.barrier = Some(sequence);
-        let waiter = Waiter { connection: self.connection.into(), sequence };
-        let Place::Core { core, tokens, .. } = place else {
-            let queued_bytes = weight.bytes();
-            world.kept.all.add(queued_bytes);
-            let asked = Asked { block, watches, protocol, waiter, queued_bytes };
-            return trip::set_out(world, asked);
+        block.protocol = self.client.protocol;
+        let waiter = self.waiter(self.replies.next_sequence());
+        let Some(Done { result, hold }) = world.core.transact(block, waiter) else {
+            return assert_eq!(self.wait_alone(world, &[]), waiter);
         };
-        let handle = Handle::of_command(&world.node);
-        let home = world.id;
-        world.tasks.spawn(waiter, (Urgency::Client, name), async move {
-            let _weight = weight;
-            let is_multi = block.is_multi();
-            let (place, asked) = ((core, tokens), (block, watches));
-            let tried = match is_near {
-                true => Ok(Tried::Long(Box::new(asked))),
-                false => steps::try_once(&handle, place.clone(), asked, protocol).await,
-            };
-            let outcome = match tried {
-                Ok(Tried::Done(reply)) => Ok(reply),
-                Ok(Tried::Long(asked)) => {
-                    steps::run((&handle, home), place, *asked, protocol).await
-                }
-                Err(error) => Err(error.into()),
-            };
-            vec![reply_of(outcome, is_multi, protocol)]
-        });
+        world.counters.errors.count_reply(&result);
+        let before = self.replies.buffer().len();
+        self.replies.buffer().extend_from_slice(&result);
+        self.end_local(world, before, Part::Reply, hold);
     }
 
     /// Runs the requests without keys.
-    fn run_keyless(&mut self, world: &mut World, block: &mut Block) {
-        for index in 0..block.len() {
+    fn run_keyless(&mut self, world: &mut World, block: &mut Transaction) {
+        for index in 0..block.request_count() {
             let command = block.command(index);
             if command.keys.first > 0 || block.reply(index).is_some() {
                 continue;
             }
             let before = self.replies.buffer().len();
-            self.run(world, command, Token::MIN, &block.words(index));
+            self.run(world, self.about(command, Token::MIN), &block.words(index));
             let reply = self.replies.buffer().split_off(before);
             block.set_reply(index, reply);
         }
     }
 
-    /// Runs a block whose keys belong to this core. Returns `false` if it has to wait.
-    fn run_here(&mut self, world: &mut World, block: &Block, watches: &[Watch]) -> bool {
-        let protocol = self.client.protocol;
-        let result = world.shards.in_block(|shards| {
-            if !are_as_they_were(shards, watches)? {
-                return Ok(None);
-            }
-            block.run(Bench::core(shards), protocol).map(Some)
-        });
-        world.shards.forget_waits();
-        let mut holds = world.shards.take_holds();
-        if result == Err(Error::Busy) {
-            return false;
-        }
-        let hold = holds.pop();
-        assert!(holds.is_empty(), "one log was looked at");
-        let reply = reply_of(result.map_err(Failure::from), block.is_multi(), protocol);
-        world.counters.errors.count_reply(&reply);
-        if !self.is_mute() {
-            let out = self.replies.buffer();
-            let before = out.len();
-            out.extend_from_slice(&reply);
-            if let Some(hold) = hold {
-                self.replies.hold(before, hold, world.latencies.held());
-            }
-        }
-        true
-    }
-
     /// Runs a block in a cluster, or one with a command of several steps: as one change if it has only one key,
     /// otherwise request by request.
-    fn run_apart(&mut self, world: &mut World, block: Block, watches: &[Watch]) {
+    fn run_apart(&mut self, world: &mut World, block: Transaction) {
         if world.is_replicated()
-            && let Some(key) = only_key(&block, watches)
+            && let Some(key) = only_key(&block)
         {
             let key = key.to_vec();
-            return self.run_as_change(world, block, &key, watches.first());
+            return self.run_as_change(world, block, &key);
         }
         if !block.is_multi() {
             return self.run_handler(world, block.command(0), &block.words(0));
         }
-        let refusal = if !watches.is_empty() && !block.is_joint() {
+        let refusal = if !block.watches.is_empty() && !block.is_joint() {
             "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
-        } else if !watches.is_empty() {
+        } else if !block.watches.is_empty() {
             "WATCH holds in a cluster only for a block on the one key that is watched"
         } else if world.settings.cluster.is_multi_strict {
             "its keys have copies on several nodes, and this node is told to run no such block (multi)"
         } else {
             world.counters.unisolated += 1;
             if !self.is_mute() {
-                Reply::new(self.replies.buffer(), self.client.protocol).array(block.len());
+                Reply::new(self.replies.buffer(), self.client.protocol)
+                    .array(block.request_count());
             }
             self.steps = Some(Steps::new(world, block.encode(), self.client.level));
             return;
@@ -287,48 +255,22 @@ impl Session {
     }
 
     /// Runs a block on one key as one change of the key.
-    fn run_as_change(
-        &mut self,
-        world: &mut World,
-        mut block: Block,
-        key: &[u8],
-        watch: Option<&Watch>,
-    ) {
+    fn run_as_change(&mut self, world: &mut World, mut block: Transaction, key: &[u8]) {
         self.run_keyless(world, &mut block);
-        let words = words_of(&block, key, watch);
+        let words = words_of(&block, key, &self.client.user);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
         let command = command_of(b"gridkv", || Some(b"block")).expect("it is in the table");
-        let token = world.shards.token_key().token(key);
-        self.run(world, command, token, &words);
+        let token = world.core.shards.token_key().token(key);
+        self.run(world, self.about(command, token), &words);
     }
 }
 
 /// The only key of a block, if there is just one. A watched key must be the same.
-fn only_key<'b>(block: &'b Block, watches: &[Watch]) -> Option<&'b [u8]> {
+fn only_key(block: &Transaction) -> Option<&[u8]> {
     if !block.is_joint() {
         return None;
     }
-    let keys = block.keys();
-    let first = *keys.first()?;
-    let is_only = keys.iter().all(|key| *key == first) && watches.iter().all(|it| it.key == first);
-    is_only.then_some(first)
-}
-
-fn place_of(world: &World, block: &Block, watches: &[Watch]) -> Place {
-    let token_key = world.shards.token_key();
-    let keys = block.keys();
-    let keys = keys.iter().copied().chain(watches.iter().map(|watch| watch.key.as_slice()));
-    let tokens: Tokens = keys.map(|key| token_key.token(key)).collect();
-    let layout = world.shards.layout();
-    let core = tokens.first().map_or(world.id, |first| layout.core_of(*first));
-    if tokens.iter().any(|token| layout.core_of(*token) != core) {
-        return Place::Cores;
-    }
-    let is_one_shard =
-        tokens.windows(2).all(|pair| layout.shard_of(pair[0]) == layout.shard_of(pair[1]));
-    // A reply of this core waits for one log at most.
-    let has_one_log = is_one_shard || !world.shards.have_logs();
-    let is_held_up = tokens.iter().any(|token| world.parking.holds_up(*token));
-    let at_once = core == world.id && has_one_log && !is_held_up;
-    Place::Core { core, tokens, at_once }
+    let mut keys = block.keys().map(|(key, _)| key);
+    let first = keys.next()?;
+    keys.all(|key| key == first).then_some(first)
 }

@@ -15,8 +15,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use sha2::Digest as _;
-
 use crate::core::acl::rules::{Selector, group, has_blanks};
 use crate::core::acl::{DEFAULT, PasswordDigest, User, password_digest};
 use crate::core::commands::text;

@@ -124,7 +124,7 @@ impl Known {
     }
 
     fn keep(&mut self, denied: Denied, context: &'static str, (user, client): (&str, String)) {
-        let now = crate::runtime::wall_time().as_millis();
+        let now = crate::runtime::clock::wall_time().as_millis();
         let is_same =
             |it: &Refusal| it.denied == denied && it.context == context && it.user.as_str() == user;
         if let Some(place) = self.entries.iter().position(is_same) {

@@ -1,10 +1,12 @@
 //! The time and the memory that one script may take.
 
-use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
 
 use mlua::Error;
-use rustix::time::{ClockId, clock_gettime};
+
+use crate::core::clock::Clock;
 
 /// Processor time after which a script is aborted. The interpreter asks at each step back of a loop, each call and
 /// within patterns; what lies between two of these is bounded by the memory of a script.
@@ -16,39 +18,32 @@ const BYTES_MAX: usize = 64 << 20;
 
 pub(super) const TOO_MUCH_MEMORY: &str = "ERR the script needs too much memory";
 
+/// Time that counts as processor time unseen. Reading that clock is a system call, which costs more than most scripts.
+const UNCHECKED: Duration = Duration::from_millis(2);
+
 /// What is left of one script's share.
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// The processor time of this thread when the script was run last.
-    began_at: Cell<Duration>,
-    /// What it had taken before that, if it had to wait for the disk.
-    taken_before: Cell<Duration>,
-    /// No look at the processor time is needed before. Reading it costs a system call, this clock does not.
-    look_at: Cell<Instant>,
+    clock: RefCell<Rc<dyn Clock>>,
+    /// The monotonic time of the next look at the processor time.
+    look_at: Cell<Duration>,
+    /// The processor time at which the script is aborted, from the first look on.
+    deadline: Cell<Option<Duration>>,
     bytes: Cell<usize>,
 }
 
 impl Budget {
-    pub(super) fn new() -> Self {
-        Self {
-            began_at: Cell::new(thread_time()),
-            taken_before: Cell::default(),
-            look_at: Cell::new(Instant::now()),
-            bytes: Cell::new(0),
-        }
+    pub(super) fn new(clock: &Rc<dyn Clock>) -> Self {
+        let clock = RefCell::new(Rc::clone(clock));
+        Self { clock, look_at: Cell::default(), deadline: Cell::default(), bytes: Cell::new(0) }
     }
 
-    /// Called when a script begins, or begins again: then it has already taken some time.
-    pub(super) fn renew(&self, taken_before: Duration) {
-        self.began_at.set(thread_time());
-        self.taken_before.set(taken_before);
-        self.look_at.set(Instant::now() + TIME_MAX.saturating_sub(taken_before));
+    /// Called when a script begins.
+    pub(super) fn renew(&self, clock: &Rc<dyn Clock>) {
+        self.clock.replace(Rc::clone(clock));
+        self.look_at.set(clock.monotonic() + UNCHECKED);
+        self.deadline.set(None);
         self.bytes.set(BYTES_MAX);
-    }
-
-    /// The processor time that the script has taken, each time that it was run.
-    pub(super) fn taken(&self) -> Duration {
-        self.taken_before.get() + thread_time().saturating_sub(self.began_at.get())
     }
 
     /// Counts bytes that the script hands out.
@@ -68,57 +63,38 @@ impl Budget {
     ///
     /// When the script has taken too long; from then on at each call.
     pub(super) fn check_time(&self) -> Result<(), Error> {
-        let now = Instant::now();
+        let clock = self.clock.borrow();
+        let now = clock.monotonic();
         if now < self.look_at.get() {
             return Ok(());
         }
-        match TIME_MAX.checked_sub(self.taken()) {
-            Some(left) if !left.is_zero() => {
-                self.look_at.set(now + left);
-                Ok(())
-            }
-            _ => Err(Error::runtime("ERR the script takes too long: nothing of it was done")),
+        let taken = clock.processor();
+        let deadline = self.deadline.get().unwrap_or_else(|| taken + TIME_MAX - UNCHECKED);
+        self.deadline.set(Some(deadline));
+        if taken >= deadline {
+            return Err(Error::runtime("ERR the script takes too long: nothing of it was done"));
         }
+        self.look_at.set(now + (deadline - taken));
+        Ok(())
     }
-}
-
-/// The processor time that this thread has taken.
-fn thread_time() -> Duration {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::try_from(time).expect("a thread's time is not negative")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::clock::ManualClock;
 
     #[test]
     fn script_gets_its_share_anew() {
-        let budget = Budget::new();
-        assert!(budget.take_bytes(1).is_err());
-        budget.renew(Duration::ZERO);
-        assert_eq!(budget.take_bytes(BYTES_MAX).map_err(|it| it.to_string()), Ok(()));
-        assert!(budget.take_bytes(1).is_err());
-        while budget.check_time().is_ok() {}
-        assert!(budget.check_time().is_err(), "a script may catch the first error");
-        budget.renew(Duration::ZERO);
-        assert!(budget.check_time().is_ok() && budget.take_bytes(1).is_ok());
-    }
-
-    #[test]
-    fn script_has_one_share_however_often_it_waits() {
-        let budget = Budget::new();
-        let (mut taken, mut run_count) = (Duration::ZERO, 0);
-        loop {
-            budget.renew(taken);
-            if (0..1_000).any(|_| budget.check_time().is_err()) {
-                break;
-            }
-            let began_at = thread_time();
-            while thread_time() - began_at < TIME_MAX / 10 {}
-            taken = budget.taken();
-            run_count += 1;
+        let step = Duration::from_millis(1);
+        let clock: Rc<dyn Clock> = Rc::new(ManualClock { step, ..ManualClock::default() });
+        let budget = Budget::new(&clock);
+        for _ in 0..2 {
+            budget.renew(&clock);
+            assert!(budget.take_bytes(BYTES_MAX).is_ok());
+            assert!(budget.take_bytes(1).is_err());
+            assert_eq!((1..99).find(|_| budget.check_time().is_err()), Some(50));
+            assert!(budget.check_time().is_err(), "a script may catch the first error");
         }
-        assert!((1..=10).contains(&run_count), "{run_count} times a tenth of the share");
     }
 }

@@ -10,9 +10,8 @@ mod library;
 mod values;
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use mlua::chunk::ChunkMode;
@@ -22,6 +21,7 @@ use sha1::{Digest as _, Sha1};
 use self::budget::{Budget, TOO_MUCH_MEMORY};
 use self::values::{field, to_lua, words_of, write};
 use super::Result;
+use crate::core::clock::Clock;
 use crate::core::commands::failure::Failure;
 use crate::core::commands::scope::{Bench, run_request};
 use crate::core::commands::table::command_of;
@@ -47,7 +47,7 @@ struct Interpreter {
     /// `call.luau`: calls a script with its own globals.
     call: Function,
     /// Scripts by their text.
-    compiled: HashMap<Box<[u8]>, Function>,
+    compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
     budget: Rc<Budget>,
 }
@@ -94,20 +94,20 @@ fn failure_with(error: &Lued) -> mlua::Result<Failure> {
 }
 
 impl Interpreter {
-    fn new() -> mlua::Result<Self> {
+    fn new(clock: &Rc<dyn Clock>) -> mlua::Result<Self> {
         let lua = Lua::new_with(
             StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::BIT,
             LuaOptions::new(),
         )?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let budget = Rc::new(Budget::new());
+        let budget = Rc::new(Budget::new(clock));
         let shared = (library::globals(&lua, &budget)?, library::helpers(&lua)?);
         let call = lua.load(include_str!("call.luau")).set_name("=call").call(shared)?;
         // Makes what is reached by other ways read-only, too, such as the methods of strings.
         lua.sandbox(true)?;
         let asked = Rc::clone(&budget);
         lua.set_interrupt(move |_| asked.check_time().map(|()| VmState::Continue));
-        Ok(Self { lua, call, compiled: HashMap::new(), compiled_bytes: 0, budget })
+        Ok(Self { lua, call, compiled: BTreeMap::new(), compiled_bytes: 0, budget })
     }
 
     /// The function that a script is.
@@ -170,14 +170,17 @@ fn flags(script: &[u8]) -> mlua::Result<(bool, &[u8])> {
     Ok((only_reads, body))
 }
 
-/// Runs `work` with this core's interpreter, for a script that has taken some time before.
-fn with<T>(taken: Duration, work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>) -> Result<T> {
+/// Runs `work` with this core's interpreter.
+fn with<T>(
+    clock: &Rc<dyn Clock>,
+    work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>,
+) -> Result<T> {
     LUA.with_borrow_mut(|place| {
         let mut interpreter = match place.take() {
             Some(interpreter) => interpreter,
-            None => Interpreter::new().map_err(|error| failure(&error))?,
+            None => Interpreter::new(clock).map_err(|error| failure(&error))?,
         };
-        interpreter.budget.renew(taken);
+        interpreter.budget.renew(clock);
         let result = work(&mut interpreter);
         if interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
             // Fails only if a finalizer does.
@@ -192,8 +195,8 @@ fn with<T>(taken: Duration, work: impl FnOnce(&mut Interpreter) -> mlua::Result<
 }
 
 /// Checks that a script can be compiled.
-pub(crate) fn check(script: &[u8]) -> Result {
-    with(Duration::ZERO, |interpreter| interpreter.compile(script).map(drop))
+pub(crate) fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
+    with(clock, |interpreter| interpreter.compile(script).map(drop))
 }
 
 /// Runs a script. Only its writes, and its reply or error, remain.
@@ -204,9 +207,9 @@ pub(super) fn run(
     reply: &mut Reply<'_>,
 ) -> Result {
     let must_wait = Cell::new(false);
-    let mut taken = bench.script_time;
+    let clock = Rc::clone(bench.effort().clock());
     let bench = RefCell::new(bench);
-    let result = with(taken, |interpreter| {
+    let result = with(&clock, |interpreter| {
         let (only_reads, _) = flags(script)?;
         let script = interpreter.compile(script)?;
         let Interpreter { lua, call, budget, .. } = &*interpreter;
@@ -229,7 +232,6 @@ pub(super) fn run(
         lua.scope(|scope| {
             let ask = scope.create_function(ask)?;
             let called = call.call((script, ask, table(keys)?, table(arguments)?));
-            taken = budget.taken();
             let (is_done, value): (bool, Lued) = called?;
             if !is_done {
                 return Ok(Err(failure_with(&value)?));
@@ -240,7 +242,6 @@ pub(super) fn run(
         })
     });
     if must_wait.get() {
-        bench.into_inner().script_time = taken;
         return Err(Failure::Store(Error::Busy));
     }
     reply.buffer().extend_from_slice(&result??);
@@ -259,7 +260,7 @@ fn ask(
         ));
     };
     if name.eq_ignore_ascii_case(b"time") {
-        let millis = crate::runtime::wall_time().as_millis();
+        let millis = bench.effort().clock().wall().as_millis();
         let parts = [millis / 1_000, millis % 1_000 * 1_000];
         return Ok(Value::Array(parts.map(|it| Value::Bulk(it.to_string().into_bytes())).into()));
     }

@@ -1,0 +1,36 @@
+//! The clocks of the system.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use gridkv_cluster::WallTime;
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::core::clock::Clock;
+
+/// The wall clock. Only this function of the crate reads it for stored data.
+pub(crate) fn wall_time() -> WallTime {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    WallTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// The system's clocks, for the core on the present thread.
+#[derive(Debug)]
+pub(crate) struct SystemClock;
+
+impl Clock for SystemClock {
+    fn wall(&self) -> WallTime {
+        wall_time()
+    }
+
+    fn monotonic(&self) -> Duration {
+        read(ClockId::Monotonic)
+    }
+
+    fn processor(&self) -> Duration {
+        read(ClockId::ThreadCPUTime)
+    }
+}
+
+fn read(clock: ClockId) -> Duration {
+    Duration::try_from(clock_gettime(clock)).expect("a clock's time is not negative")
+}

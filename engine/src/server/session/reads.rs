@@ -1,0 +1,129 @@
+//! Reads of several keys (MGET, EXISTS, TOUCH) as transactions, so that they see no part of another one.
+//!
+//! Such reads that follow each other in a pipeline become one transaction, and share its messages. Where the values are
+//! too large to be copied at once, or one cannot be read, the core declines. Then they are served again one by one, and
+//! a single one key by key, without isolation.
+
+use super::transaction::Steps;
+use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
+use crate::core::commands::Command;
+use crate::core::machine::AtomicRequest;
+use crate::core::replies::Gather;
+use crate::core::reply_to::{Part, Waiter};
+use crate::core::transaction::Transaction;
+use crate::core::wait::Done;
+use crate::runtime::World;
+
+/// Most bytes of values that are read as one.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+
+pub(super) enum Reads {
+    None,
+    /// Requests of the present batch that are not sent yet, with the place of all their replies.
+    Collected(Box<Transaction>, Waiter),
+    /// The next request is served key by key.
+    Declined,
+}
+
+/// Whether a request is such a read.
+#[inline]
+pub(super) fn is_isolated(world: &World, command: &Command, word_count: usize) -> bool {
+    command.reads_each()
+        && (3..=ATOMIC_WORD_COUNT_MAX).contains(&word_count)
+        && !world.is_replicated()
+}
+
+impl Session {
+    /// Whether the next request joins the collected reads. If not, these are sent.
+    #[inline]
+    pub(super) fn joins_reads(
+        &mut self,
+        world: &mut World,
+        command: Option<&Command>,
+        word_count: usize,
+    ) -> bool {
+        if !matches!(self.reads, Reads::Collected(..)) {
+            return false;
+        }
+        // A refusal could not take its place between the replies.
+        let joins = command.is_some_and(|command| is_isolated(world, command, word_count))
+            && self.client.user.is_free();
+        if !joins {
+            self.send_reads(world);
+        }
+        joins
+    }
+
+    /// Runs a read as one, or collects it. Returns false if it has to be served key by key.
+    pub(super) fn read_isolated(
+        &mut self,
+        world: &mut World,
+        command: &'static Command,
+        words: &[&[u8]],
+    ) -> bool {
+        match &mut self.reads {
+            Reads::None => {}
+            Reads::Collected(reads, _) => {
+                reads.push(command, command, words);
+                return true;
+            }
+            Reads::Declined => {
+                self.reads = Reads::None;
+                return false;
+            }
+        }
+        if self.client.reply_mode != ReplyMode::On {
+            return false;
+        }
+        let limit = world.settings.output_limit.min(world.settings.waiting_limit);
+        let (bytes_max, protocol) = (VALUE_BYTES_MAX.min(limit / 2), self.client.protocol);
+        let out = self.replies.buffer();
+        let before = out.len();
+        match world
+            .core
+            .attempt_atomic(AtomicRequest { command, words, protocol, rights: None }, out)
+        {
+            Some(_) if out.len() - before > bytes_max => {
+                out.truncate(before);
+                return false;
+            }
+            Some(Done { hold, .. }) => self.end_local(world, before, Part::Reply, hold),
+            None => {
+                let mut reads = Box::new(Transaction::of(command, words));
+                (reads.protocol, reads.declined_above) = (protocol, Some(bytes_max));
+                self.reads = Reads::Collected(reads, self.wait(world, Gather::One, 1, &words[1..]));
+                if self.is_in_steps {
+                    self.send_reads(world);
+                }
+            }
+        }
+        true
+    }
+
+    /// Sends the collected reads. Later requests wait for their replies.
+    #[inline]
+    pub(super) fn send_reads(&mut self, world: &mut World) {
+        if matches!(self.reads, Reads::Collected(..))
+            && let Reads::Collected(reads, waiter) = std::mem::replace(&mut self.reads, Reads::None)
+        {
+            self.barrier = Some(waiter.sequence);
+            world.core.begin(*reads, waiter);
+        }
+    }
+
+    /// Puts declined reads before the rest of the input.
+    pub(in crate::server) fn on_declined(
+        &mut self,
+        world: &World,
+        sequence: u64,
+        reads: &Transaction,
+    ) {
+        self.deliver_pieces(sequence, Vec::new());
+        if reads.request_count() == 1 {
+            self.reads = Reads::Declined;
+        }
+        let mut bytes = reads.encode();
+        bytes.extend(self.steps.iter().flat_map(|steps| &steps.bytes[steps.at..]));
+        self.steps = Some(Steps::new(world, bytes, self.client.level));
+    }
+}
