@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_lite::future::block_on;
+use gridkv_core::acl::denied::{Denied, Reason};
 use percent_encoding::percent_decode_str;
 
 use self::access::{Refusal, check};
@@ -40,7 +41,6 @@ use self::history::History;
 use self::newcomers::{Newcomer, Newcomers, Settled};
 use self::overview::Overview;
 use crate::cluster::changes::Order;
-use crate::core::acl::denied::{Denied, Reason};
 use crate::error::OpenError;
 use crate::handle::Handle;
 use crate::health::Health;

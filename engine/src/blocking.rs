@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::Version;
+use gridkv_core::error::{Error, Outcome};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use gridkv_storage::{LogStats, Stats};
 
 use crate::changes::{BlockingChanges, ChangeCursor};
-use crate::core::error::{Error, Outcome};
-use crate::core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use crate::handle::Handle;
 use crate::health::Health;
 use crate::patience;

@@ -14,11 +14,11 @@ use event_listener::{Event, EventListener};
 use futures_lite::Stream;
 use futures_lite::future::block_on;
 use gridkv_cluster::{Mutation, Version, WallTime};
+use gridkv_core::error::Error;
 use gridkv_storage::changes::{ChangeLog, ChangeReader, Seen, change_log};
 use gridkv_storage::sync_log::Sequence;
 use rkyv::util::AlignedVec;
 
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::node::Node;
 

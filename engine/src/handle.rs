@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{ShardRange, Token, Version, WallTime};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::equivalent::{self, Equivalent, Words};
+use gridkv_core::error::Error;
+use gridkv_core::job::{About, Access, Answer, Copies, once, repeatable, repeatable_about};
+use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
-use crate::core::commands::failure::Failure;
-use crate::core::equivalent::{self, Equivalent, Words};
-use crate::core::error::Error;
-use crate::core::job::{About, Access, Answer, Copies, once, repeatable, repeatable_about};
-use crate::core::machine::{Core, OnEnd};
-use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use crate::core::shards::Shards;
 use crate::node::Node;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;

@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_core::disk_queue::Stuck;
+use gridkv_core::error::Error;
+use gridkv_core::replication::readiness::Unready;
+use gridkv_core::shard::Shard;
 
 use crate::cluster::control::CONTROL_CORE;
 use crate::cluster::face::Copies;
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
-use crate::core::disk_queue::Stuck;
-use crate::core::error::Error;
-use crate::core::replication::readiness::Unready;
-use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
 use crate::runtime::tasks::pause;

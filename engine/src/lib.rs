@@ -58,7 +58,6 @@ mod blocking;
 mod changes;
 mod cluster;
 mod config;
-mod core;
 mod cpus;
 mod data;
 mod error;
@@ -77,13 +76,10 @@ mod otlp;
 mod patience;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
-pub use crate::core::rdb;
+pub use gridkv_core::rdb;
 mod runtime;
 mod server;
 mod settings;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub mod simulation;
 mod snapshot;
 mod strangers;
 mod tls;
@@ -123,11 +119,6 @@ pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, TlsConfig,
 };
-pub use crate::core::error::{Error, Outcome};
-pub use crate::core::shard::{
-    Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
-};
-pub use crate::core::walk::Cursor;
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
 pub use crate::health::{ClusterMember, Health, Verdict};
@@ -138,6 +129,11 @@ pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::walk::{BlockingKeys, Keys, Page};
+pub use gridkv_core::error::{Error, Outcome};
+pub use gridkv_core::shard::{
+    Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
+};
+pub use gridkv_core::walk::Cursor;
 use gridkv_net::transport::Transport;
 use gridkv_storage::{Backend, Registry};
 

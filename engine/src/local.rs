@@ -6,11 +6,11 @@
 use std::rc::Rc;
 
 use gridkv_cluster::{Token, Version};
+use gridkv_core::error::Error;
+use gridkv_core::job::Access;
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use gridkv_core::wait::{Done, Hold};
 
-use crate::core::error::Error;
-use crate::core::job::Access;
-use crate::core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use crate::core::wait::{Done, Hold};
 use crate::handle::Handle;
 use crate::runtime::tasks::{Stopping, Tenant};
 
@@ -134,7 +134,7 @@ impl Local {
     ///
     /// [`Error::NotDurable`] where a log has failed, and as [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut crate::core::shards::Shards| {
+        let hold_all = |shards: &mut gridkv_core::shards::Shards| {
             shards.iter_mut().for_each(Shard::hold_all);
         };
         self.handle.on_shards(self.core(), hold_all).await

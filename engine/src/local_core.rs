@@ -3,8 +3,9 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
+use gridkv_core::error::Error;
+
 use crate::Engine;
-use crate::core::error::Error;
 use crate::error::ShutdownError;
 use crate::handle::Handle;
 use crate::local::Local;

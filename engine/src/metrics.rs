@@ -7,11 +7,11 @@ use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gridkv_core::acl::denied::Reason;
+use gridkv_core::error::Error;
 use gridkv_storage::LogStats;
 
 use crate::cluster::status::{PeerStatus, Status};
-use crate::core::acl::denied::Reason;
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::latencies::{Sizes, Taken};
 use crate::runtime::waits::Waits;

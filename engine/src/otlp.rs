@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use futures_lite::future::block_on;
 use gridkv_cluster::NodeId;
+use gridkv_core::replication::traces::{Part, Span};
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
 };
@@ -24,8 +25,6 @@ use opentelemetry_otlp::{WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
-
-use crate::core::replication::traces::{Part, Span};
 
 /// Spans that wait to be sent, and that are sent at a time.
 const QUEUE_LEN: usize = 2_048;

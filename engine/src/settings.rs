@@ -3,9 +3,9 @@
 use std::sync::PoisonError;
 
 use futures_lite::future::block_on;
+use gridkv_core::error::Error;
 
 use crate::config::{Config, OPTIONS};
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::{Durability, Engine, Eviction};

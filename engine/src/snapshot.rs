@@ -35,11 +35,11 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::{Slot, Timestamp, WallTime};
+use gridkv_core::error::Error;
+use gridkv_core::shard::Shard;
+use gridkv_core::shards::Shards;
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
-use crate::core::error::Error;
-use crate::core::shard::Shard;
-use crate::core::shards::Shards;
 use crate::data::Data;
 use crate::handle::Handle;
 use crate::node::Node;

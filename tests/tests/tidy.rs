@@ -117,7 +117,7 @@ fn packages_depend_only_downwards() {
             "gridkv-bench",
             vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
         ),
-        ("gridkv-sim", vec!["gridkv", "gridkv-cluster", "gridkv-storage"]),
+        ("gridkv-sim", vec!["gridkv-cluster", "gridkv-core", "gridkv-storage"]),
         ("gridkv-tests", vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net"]),
     ]);
     let mut seen = BTreeSet::new();

@@ -18,10 +18,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use futures_lite::future::block_on;
+use gridkv_core::commands::table::command_of;
 
 use super::{HttpRequest, Method};
 use crate::config::{ClientCertificates, Config};
-use crate::core::commands::table::command_of;
 use crate::handle::Handle;
 
 /// Domains that nobody can register, and that of services in Kubernetes.

@@ -8,11 +8,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
+use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::verdicts::Verdicts;
 use crate::cluster::status::Status;
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::metrics::Totals;
 use crate::runtime::clock::wall_time;

@@ -3,11 +3,11 @@
 use std::io::{self, Write};
 
 use futures_lite::future::block_on;
+use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::history::{History, Sample};
 use super::overview::Overview;
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::redaction::name_and_keys;

@@ -1,10 +1,10 @@
 //! An overview of a node in one object, for `gridkv status` and the status page.
 
 use gridkv_cluster::wire::call::Report;
+use gridkv_core::error::Error;
 use serde::Serialize;
 
 use crate::cluster::status::Status;
-use crate::core::error::Error;
 use crate::events::Event;
 use crate::handle::Handle;
 use crate::metrics::Totals;

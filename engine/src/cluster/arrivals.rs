@@ -17,13 +17,13 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
+use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::{First, read_preamble};
 
 use super::control::{Control, Desk, LISTENER, TURN_COUNT_MAX};
 use super::link::{Link, State};
 use super::links::{Links, close, random};
-use crate::core::reply_to::LinkId;
 use crate::runtime::mailbox::Message;
 use crate::strangers::{Origin, Rules, Strangers};
 

@@ -129,7 +129,7 @@ mod tests {
         assert!(batches.frame_for(usize::MAX).is_none());
         assert_eq!(bodies(&mut batches), [(1, 10)]);
         // The longest value with the longest key fits.
-        let value_and_key = (512 << 20) + crate::core::shard::KEY_BYTES_MAX;
+        let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
         assert!(batches.frame_for(value_and_key + AROUND_BYTES_MAX).is_some());
     }
 }

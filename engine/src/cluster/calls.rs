@@ -14,14 +14,14 @@ use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, Token};
+use gridkv_core::error::Error;
+use gridkv_core::machine::Core;
+use gridkv_core::reply_to::LinkId;
 use gridkv_storage::KeyRange;
 
 use super::control::{CONTROL_CORE, Control, Desk};
 use super::link::Target;
 use super::{Told, backup};
-use crate::core::error::Error;
-use crate::core::machine::Core;
-use crate::core::reply_to::LinkId;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;

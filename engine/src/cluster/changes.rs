@@ -5,9 +5,9 @@ use gridkv_cluster::swim::State;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
+use gridkv_core::error::Error;
 
 use super::control::CONTROL_CORE;
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 

@@ -25,6 +25,7 @@ use gridkv_cluster::topology::{Change, Epoch, Topology};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{Instant, Now, swim};
+use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::Datagrams;
 
@@ -36,7 +37,6 @@ use super::links::Links;
 use super::seeds::Seeds;
 use super::status::Status;
 use super::story::news;
-use crate::core::reply_to::LinkId;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;

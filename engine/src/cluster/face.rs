@@ -16,10 +16,10 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::replica_set::ReplicaSet;
 use gridkv_cluster::{Slot, Token};
+use gridkv_core::error::Error;
 
 use super::control::CONTROL_CORE;
 use super::status::{MemberStatus, Status};
-use crate::core::error::Error;
 use crate::handle::Handle;
 
 /// The number of copies that answer.

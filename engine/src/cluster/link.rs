@@ -18,11 +18,11 @@ use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Kind, Seal};
 use gridkv_cluster::wire::message::{self, Ask, Reply};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
+use gridkv_core::replication::Place;
 use gridkv_net::ring::ConnectionId;
 
 use super::batches::Batches;
 use super::peers::Traffic;
-use crate::core::replication::Place;
 use crate::tls::Secure;
 
 /// Pauses between attempts: the first, and the longest.

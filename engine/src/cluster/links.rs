@@ -26,6 +26,8 @@ use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
 use gridkv_cluster::wire::message::{self, Ask, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
+use gridkv_core::replication::Place;
+use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
 use super::Told;
@@ -35,8 +37,6 @@ use super::peers::Traffic;
 use super::status::Figures;
 use super::transport::Carrier;
 use super::troubles::Troubles;
-use crate::core::replication::Place;
-use crate::core::reply_to::LinkId;
 use crate::strangers::Strangers;
 
 /// Time for the last message to a peer that is refused, which has the reason.

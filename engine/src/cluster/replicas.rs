@@ -1,10 +1,10 @@
 //! Carries out the outputs of a core's machine.
 
 use gridkv_cluster::{NodeId, Now};
+use gridkv_core::replication::{Machine, Output};
+use gridkv_core::shards::Shards;
 
 use super::control;
-use crate::core::replication::{Machine, Output};
-use crate::core::shards::Shards;
 use crate::runtime::Runtime;
 
 /// A message that could not be sent.

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::wire::VERSION_REPORTS;
 use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
+use gridkv_core::error::Error;
+use gridkv_core::shard::Shard;
 
-use crate::core::error::Error;
-use crate::core::shard::Shard;
 use crate::handle::Handle;
 use crate::metrics::Totals;
 use crate::runtime::Runtime;

@@ -11,10 +11,10 @@ use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::member::Input;
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::agreement::Tag;
+use gridkv_core::error::Error;
 
 use super::control::{Control, Desk};
 use super::keeper;
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 

@@ -7,8 +7,8 @@
 //! ```
 
 use gridkv_cluster::NodeId;
+use gridkv_core::replication::traces::{Part, Span};
 
-use crate::core::replication::traces::{Part, Span};
 use crate::runtime::Runtime;
 
 const TARGET: &str = "gridkv::trace";

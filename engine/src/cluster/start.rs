@@ -13,6 +13,7 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::agreement::{self, Agreement, Forming, Own};
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
+use gridkv_core::replication;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::directory::{Directory, TOPOLOGY};
@@ -26,7 +27,6 @@ use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
 use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
 use crate::config::{ClusterConfig, Config};
-use crate::core::replication;
 use crate::error::OpenError;
 
 #[cfg(feature = "otlp")]

@@ -10,13 +10,13 @@ use gridkv_cluster::replication::{Standing, Stats};
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::Told;
 use super::control::CONTROL_CORE;
 use super::face::Leaders;
 use super::peers::{PeerFigures, Traffic};
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 

@@ -8,13 +8,13 @@ use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
 use gridkv_cluster::wire::preamble::{self, Preamble};
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime};
+use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing, Received};
 
 use super::Told;
 use super::control::CONTROL_CORE;
 use super::links::{Change, Links};
 use super::start::ClusterNode;
-use crate::core::reply_to::LinkId;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 

@@ -3,12 +3,12 @@
 use std::panic::AssertUnwindSafe;
 
 use futures_lite::FutureExt;
+use gridkv_core::error::Error;
+use gridkv_core::job::{About, Access, Copies, repeatable_about};
+use gridkv_core::shard::Shard;
+use gridkv_core::shards::Shards;
 
 use super::Handle;
-use crate::core::error::Error;
-use crate::core::job::{About, Access, Copies, repeatable_about};
-use crate::core::shard::Shard;
-use crate::core::shards::Shards;
 use crate::local::{Local, Spawned};
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;

@@ -3,9 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use gridkv_cluster::WallTime;
+use gridkv_core::clock::Clock;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::core::clock::Clock;
 
 /// The wall clock. Only this function of the crate reads it for stored data.
 pub(crate) fn wall_time() -> WallTime {

@@ -12,11 +12,10 @@
 
 use std::time::{Duration, Instant};
 
+use gridkv_core::commands::table::{all, place_of};
+use gridkv_core::commands::{Command, Flag, Run};
 use hdrhistogram::Histogram;
 use smallvec::SmallVec;
-
-use crate::core::commands::table::{all, place_of};
-use crate::core::commands::{Command, Flag, Run};
 
 /// Times are recorded with two digits, from a microsecond to a hundred seconds.
 const NANOS_MIN: u64 = 1_000;
@@ -283,7 +282,7 @@ impl Latencies {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::commands::table::command_of;
+    use gridkv_core::commands::table::command_of;
 
     const MILLI: Duration = Duration::from_millis(1);
 

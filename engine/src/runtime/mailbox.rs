@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
+use gridkv_core::error::Error;
+use gridkv_core::forward::Mail;
+use gridkv_core::job::Job;
 use gridkv_net::ring::Doorbell;
 
 use super::Runtime;
 use crate::cluster::Told;
 use crate::config::ClientAddress;
-use crate::core::error::Error;
-use crate::core::forward::Mail;
-use crate::core::job::Job;
 
 /// Largest number of messages in a mailbox. A message between cores is a whole batch.
 const MESSAGE_COUNT_MAX: usize = 1_024;

@@ -45,6 +45,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use gridkv_core::account::{Kept, Owner, Unread};
+use gridkv_core::acl::User;
+use gridkv_core::machine::{Core, QueueLengths};
+use gridkv_core::replication::Lookups;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
@@ -60,10 +64,6 @@ use self::turns::{Longest, Turns};
 use self::waits::{Queues, Waits};
 use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
-use crate::core::account::{Kept, Owner, Unread};
-use crate::core::acl::User;
-use crate::core::machine::{Core, QueueLengths};
-use crate::core::replication::Lookups;
 use crate::node::Node;
 use crate::server::Server;
 use crate::server::feed::Feed;

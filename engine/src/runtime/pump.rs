@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use futures_lite::FutureExt;
 use glommio::io::PollableFd;
 use glommio::timer::Timer;
+use gridkv_core::forward::Mail;
 use gridkv_net::ring::Wait;
 
 use super::Runtime;
@@ -23,7 +24,6 @@ use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
 use crate::config::Idle;
-use crate::core::forward::Mail;
 use crate::patience::{self, Patience};
 
 /// Interval at which timers are checked.

@@ -1,7 +1,7 @@
 //! Requests as logs show them: without passwords, scripts and values.
 
-use crate::core::commands::Flag;
-use crate::core::commands::table::command_of;
+use gridkv_core::commands::Flag;
+use gridkv_core::commands::table::command_of;
 
 /// Stands for an argument that logs do not show.
 const REDACTED: &[u8] = b"(redacted)";
@@ -30,7 +30,7 @@ pub(crate) fn name_and_keys<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::commands::text;
+    use gridkv_core::commands::text;
 
     #[test]
     fn shown_words_have_no_secrets() {

@@ -1,14 +1,14 @@
-//! Gives the [`Core`](crate::core::machine::Core) its turn, and carries out its outputs.
+//! Gives the [`Core`](gridkv_core::machine::Core) its turn, and carries out its outputs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
+use gridkv_core::machine::CoreOutput;
 
 use super::clock::wall_time;
 use super::{Runtime, World};
 use crate::cluster::replicas::Undelivered;
-use crate::core::machine::CoreOutput;
 
 impl World {
     /// The time of the present turn, as stores count it.

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use futures_lite::FutureExt;
 use glommio::timer::Timer;
 use glommio::{Latency, Shares, TaskQueueHandle};
+use gridkv_core::error::Error;
+use gridkv_core::reply_to::Waiter;
+use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
 use super::turns::{Phase, Turns};
-use crate::core::error::Error;
-use crate::core::reply_to::Waiter;
-use crate::core::shard::Shard;
 
 /// The priority of a task, by who waits for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

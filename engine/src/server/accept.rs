@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
 use gridkv_cluster::replication::Level;
+use gridkv_core::acl::DEFAULT;
 use gridkv_core::resp::Protocol;
 
 use super::Server;
@@ -11,7 +12,6 @@ use super::commands::scope::{Presence, ScopeCell};
 use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
 use crate::config::{ClientAddress, ClientCertificates};
-use crate::core::acl::DEFAULT;
 use crate::runtime::World;
 use crate::runtime::mailbox::Message;
 

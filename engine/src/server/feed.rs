@@ -16,16 +16,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use gridkv_core::account::{ENTRY_BYTES, Share};
+use gridkv_core::acl::User;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::glob;
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::session::{Phase, Session};
 use crate::changes::{Changes, Found};
-use crate::core::account::{ENTRY_BYTES, Share};
-use crate::core::acl::User;
-use crate::core::commands::failure::Failure;
-use crate::core::glob;
 use crate::runtime::World;
 
 /// Prefixes of the channels for events of a key, and for keys of an event.

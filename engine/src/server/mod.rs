@@ -24,13 +24,13 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use gridkv_core::account::Unread;
+use gridkv_core::reply_to::{Part, Waiter};
+use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
-use crate::core::account::Unread;
-use crate::core::reply_to::{Part, Waiter};
-use crate::core::transaction::Transaction;
 use crate::runtime::World;
 use crate::runtime::latencies::Held;
 use crate::runtime::waits::Reason;

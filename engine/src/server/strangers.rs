@@ -10,13 +10,13 @@
 
 use std::time::Instant;
 
+use gridkv_core::commands::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::secure::BEGINNING_MAX;
 use super::session::{Phase, Session};
 use crate::config::ClientAddress;
-use crate::core::commands::failure::Failure;
 use crate::runtime::World;
 use crate::runtime::mailbox::Port;
 use crate::strangers::{Origin, Rules, Strangers};

@@ -14,12 +14,12 @@ use std::task::{Context, Poll, ready};
 use futures_lite::Stream;
 use futures_lite::future::block_on;
 use gridkv_cluster::{ShardRange, Token};
+use gridkv_core::error::Error;
+use gridkv_core::job::{self, Answer};
+use gridkv_core::shards::Shards;
+use gridkv_core::walk::Cursor;
 use gridkv_storage::KeyRange;
 
-use crate::core::error::Error;
-use crate::core::job::{self, Answer};
-use crate::core::shards::Shards;
-use crate::core::walk::Cursor;
 use crate::handle::Handle;
 use crate::runtime::mailbox::Message;
 

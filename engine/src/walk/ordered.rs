@@ -4,11 +4,11 @@
 //! the first of them has stopped. Nothing is kept between steps.
 
 use gridkv_cluster::ShardRange;
+use gridkv_core::error::Error;
+use gridkv_core::shards::Shards;
 use gridkv_storage::KeyRange;
 
 use super::{replicated, start_step};
-use crate::core::error::Error;
-use crate::core::shards::Shards;
 use crate::handle::Handle;
 
 /// Keys that each shard is asked for in a step.

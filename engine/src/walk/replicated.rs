@@ -11,11 +11,11 @@ use gridkv_cluster::replication::Why;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::wire::VERSION_RANGE;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
 
 use crate::cluster::Told;
 use crate::cluster::face::Leaders;
-use crate::core::error::Error;
 use crate::handle::Handle;
 
 type Keys = Vec<Vec<u8>>;

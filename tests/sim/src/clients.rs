@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv::simulation::Call;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Instant, Token, WallTime};
 
-use super::event::Event;
-use super::history::{Class, Ending, Kind, Ledger, Operation, Value};
-use super::options::Options;
-use super::stream::stream;
-use super::world::{WALL_START, World};
+use crate::driver::Call;
+use crate::event::Event;
+use crate::history::{Class, Ending, Kind, Ledger, Operation, Value};
+use crate::options::Options;
+use crate::stream::stream;
+use crate::world::{WALL_START, World};
 
 /// Most operations of all clients in one run.
 const OPERATION_COUNT_MAX: usize = 6_000;

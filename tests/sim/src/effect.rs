@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use gridkv::Error;
-use gridkv::simulation::Called;
 use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{MemberId, Version};
+use gridkv_core::error::Error;
 
-use super::process::Port;
+use crate::driver::Called;
+use crate::process::Port;
 
 /// The connection between a coordinator's core and a replica, at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

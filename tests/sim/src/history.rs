@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use gridkv::Outcome;
-use gridkv::simulation::Called;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Instant, Version, WallTime};
+use gridkv_core::error::Outcome;
 
-use super::effect::End;
+use crate::driver::Called;
+use crate::effect::End;
 
 /// The use of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

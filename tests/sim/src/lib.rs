@@ -39,6 +39,7 @@ mod changes;
 mod clients;
 #[cfg(test)]
 mod cuts;
+mod driver;
 mod edn;
 mod effect;
 mod ending;

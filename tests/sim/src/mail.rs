@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv::simulation::{Call, Mail};
 use gridkv_cluster::Instant;
 use gridkv_cluster::member::State;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::agreement::{Survey, Via};
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
+
+use crate::driver::{Call, Mail};
 
 /// Options of the mail.
 #[derive(Clone, Copy, Debug)]

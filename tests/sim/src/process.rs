@@ -13,7 +13,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv::simulation::{Call, Core, Effect as CoreEffect, Peer, Setup, core_of_shard};
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member};
@@ -27,9 +26,10 @@ use gridkv_storage::disk::SimulatedDisk;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
-use super::effect::{Effect, End, Frame, Way};
-use super::mail::{Inboxes, Item, Options as MailOptions, Told};
-use super::rest::Rest;
+use crate::driver::{Call, Core, Effect as CoreEffect, Peer, Setup, core_of_shard};
+use crate::effect::{Effect, End, Frame, Way};
+use crate::mail::{Inboxes, Item, Options as MailOptions, Told};
+use crate::rest::Rest;
 
 /// Most operations under way on a core.
 pub(super) const OP_COUNT_MAX: usize = 4_096;
@@ -114,7 +114,7 @@ impl Process {
         let shard_count = u16::try_from(stores.len()).expect("few shards");
         let mut stores = stores.into_iter();
         let core = |core: usize| {
-            let count = gridkv::simulation::shards_of(core, shard_count, core_count).len();
+            let count = crate::driver::shards_of(core, shard_count, core_count).len();
             Core::new(Setup {
                 config,
                 token_key: crate::token_key(),
@@ -130,7 +130,7 @@ impl Process {
             })
         };
         let rest = |core| {
-            let shards = gridkv::simulation::shards_of(core, shard_count, core_count);
+            let shards = crate::driver::shards_of(core, shard_count, core_count);
             let disks = shards.iter().filter_map(|it| start.disks.get(usize::from(*it)).cloned());
             Rest { is_touched: true, due_at: None, disks: disks.collect() }
         };

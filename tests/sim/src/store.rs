@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use gridkv::simulation::range_of;
 use gridkv_cluster::{TokenKey, WallTime};
 use gridkv_storage::disk::{SharedRoom, SimulatedDisk};
 use gridkv_storage::file::{FileStorage, OpenFailure, Setup, ShardCopy};
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
+
+use crate::driver::range_of;
 
 /// A shard of a node.
 #[derive(Clone, Copy)]

@@ -1,14 +1,14 @@
 //! `ACL`: the users of the node.
 
+use gridkv_core::acl::DEFAULT;
+use gridkv_core::acl::denied::Reason;
+use gridkv_core::acl::rules::{self, Selector, names_of};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::table::{all, command_of};
+use gridkv_core::commands::{Flag, integer, is_word, text};
 use gridkv_core::resp::Reply;
 
 use super::SessionCall;
-use crate::core::acl::DEFAULT;
-use crate::core::acl::denied::Reason;
-use crate::core::acl::rules::{self, Selector, names_of};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::table::{all, command_of};
-use crate::core::commands::{Flag, integer, is_word, text};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

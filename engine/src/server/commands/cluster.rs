@@ -9,18 +9,18 @@
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
+use gridkv_core::shards::Shards;
 
 use super::node::Task;
 use super::scope::Scope;
 use super::{SessionCall, TaskCall};
 use crate::cluster::face::{Face, Node};
 use crate::cluster::status::Status;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::strings::len_integer;
-use crate::core::commands::{integer, is_word, text};
-use crate::core::error::Error;
-use crate::core::shards::Shards;
 use crate::handle::Handle;
 use crate::health::Verdict;
 

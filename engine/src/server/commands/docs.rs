@@ -1,14 +1,14 @@
 //! COMMAND and its subcommands, which describe the commands to clients.
 
+use gridkv_core::acl::rules::categories;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::key_use::KeySeries;
+use gridkv_core::commands::table::{ALL, find};
+use gridkv_core::commands::{Command, Flag, Keys, Run, is_word, text};
+use gridkv_core::glob;
 use gridkv_core::resp::Reply;
 
 use super::SessionCall;
-use crate::core::acl::rules::categories;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::key_use::KeySeries;
-use crate::core::commands::table::{ALL, find};
-use crate::core::commands::{Command, Flag, Keys, Run, is_word, text};
-use crate::core::glob;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

@@ -1,11 +1,12 @@
 //! The functions of the commands that need a connection, a task or the node, by the names in the table of commands.
 
+use gridkv_core::commands::table;
+
 use super::Handler::{self, Session};
 use super::{
     RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, scan,
     scripts, session, sync, transactions, two_keys,
 };
-use crate::core::commands::table;
 use crate::runtime::tasks::Urgency;
 
 const fn task(run: RunTask) -> Handler {
@@ -139,7 +140,7 @@ pub(crate) fn by_place() -> Vec<Option<Handler>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::commands::Run;
+    use gridkv_core::commands::Run;
 
     #[test]
     fn handlers_match_the_table() {

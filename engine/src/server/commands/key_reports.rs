@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{integer, is_word};
+use gridkv_core::error::Error;
+use gridkv_core::shard::Key;
+
 use super::TaskCall;
 use super::latency::number;
 use super::node::Task;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{integer, is_word};
-use crate::core::error::Error;
-use crate::core::shard::Key;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::hot_keys::HotKey;

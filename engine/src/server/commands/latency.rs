@@ -2,14 +2,14 @@
 
 use std::fmt::Write as _;
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{integer, text};
+use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
 
 use super::TaskCall;
 use super::node::Task;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::strings::len_integer;
-use crate::core::commands::{integer, text};
-use crate::core::error::Error;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::latencies::{Taken, Times};

@@ -1,4 +1,4 @@
-//! The commands that need a connection, a task or the node. Those on keys are in [`crate::core::commands`].
+//! The commands that need a connection, a task or the node. Those on keys are in [`gridkv_core::commands`].
 
 mod acl;
 pub(crate) mod cluster;
@@ -22,12 +22,12 @@ use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::reply_to::Waiter;
 use gridkv_core::resp::{Protocol, Reply};
 
 use self::scope::Asker;
 use super::session::Client;
-use crate::core::commands::failure::Failure;
-use crate::core::reply_to::Waiter;
 use crate::handle::Handle;
 use crate::runtime::World;
 use crate::runtime::tasks::{Pieces, Urgency};

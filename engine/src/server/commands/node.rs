@@ -5,14 +5,14 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{integer, is_word, text};
 use gridkv_storage::Durability;
 
 use super::session::describe;
 use super::{SessionCall, TaskCall};
 use crate::config::{ClientAddress, Config};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::strings::len_integer;
-use crate::core::commands::{integer, is_word, text};
 use crate::runtime::Runtime;
 use crate::settings::{NewValues, Unchanged};
 

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{Command, Flag, Run, integer, is_word};
+
 use super::TaskCall;
 use super::node::Task;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{Command, Flag, Run, integer, is_word};
 use crate::runtime::{Paused, Runtime};
 
 impl Paused {

@@ -1,9 +1,10 @@
 //! Snapshots: BGSAVE, SAVE, LASTSAVE, GRIDKV SNAPSHOT.
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{is_word, text};
+
 use super::TaskCall;
 use super::node::Task;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{is_word, text};
 use crate::snapshot::{SnapshotError, start};
 
 impl From<SnapshotError> for Failure {

@@ -10,18 +10,18 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use gridkv_cluster::{ShardRange, Slot, Token};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{integer, is_word};
+use gridkv_core::error::Error;
+use gridkv_core::glob;
 use gridkv_core::resp::Reply;
+use gridkv_core::shards::Shards;
+use gridkv_core::walk::Cursor;
 
 use super::TaskCall;
 use super::scope::{Presence, leaders_of};
 use crate::cluster::face::Leaders;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::strings::len_integer;
-use crate::core::commands::{integer, is_word};
-use crate::core::error::Error;
-use crate::core::glob;
-use crate::core::shards::Shards;
-use crate::core::walk::Cursor;
 use crate::handle::Handle;
 use crate::walk::{STEP_SLOTS, replicated, step_own};
 

@@ -14,11 +14,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use gridkv_core::account::Owner;
+use gridkv_core::commands::failure::Failure;
+
 use super::TaskCall;
 use super::transactions::Watches;
 use crate::cluster::face::Leaders;
-use crate::core::account::Owner;
-use crate::core::commands::failure::Failure;
 
 /// The keys that such commands use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! SCRIPT LOAD, SCRIPT EXISTS and SCRIPT FLUSH.
 
+use gridkv_core::commands::failure::Failure;
+
 use super::{SessionCall, TaskCall};
-use crate::core::commands::failure::Failure;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -14,7 +15,7 @@ pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output 
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
-    crate::core::scripts::lua::check(call.world.core.effort().clock(), text)?;
+    gridkv_core::scripts::lua::check(call.world.core.effort().clock(), text)?;
     let digest = call.world.node.scripts.add(text);
     call.reply.bulk(digest.as_bytes());
     Ok(())

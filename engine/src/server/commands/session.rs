@@ -1,15 +1,15 @@
 //! Commands about the connection itself, and others that the client's own core can answer at once.
 
+use gridkv_core::acl::DEFAULT;
+use gridkv_core::acl::denied::Denied;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{integer, is_word, text};
 use gridkv_core::resp::{Protocol, Reply};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::SessionCall;
 use super::docs::checked_pattern;
 use crate::config::ClientAddress;
-use crate::core::acl::DEFAULT;
-use crate::core::acl::denied::Denied;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{integer, is_word, text};
 use crate::runtime::World;
 use crate::server::session::{Client, ReplyMode};
 
@@ -350,7 +350,7 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let all = super::node::redis_settings(&call.world.settings, call.world.node.tcp_address());
     let matches = |name: &str| {
-        patterns.iter().any(|pattern| crate::core::glob::matches(pattern, name.as_bytes()))
+        patterns.iter().any(|pattern| gridkv_core::glob::matches(pattern, name.as_bytes()))
     };
     let found: Vec<_> = all.into_iter().filter(|(name, _)| matches(name)).collect();
     call.reply.map(found.len());

@@ -13,15 +13,15 @@ use std::task::Poll;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{is_word, text};
+use gridkv_core::error::Error;
+use gridkv_core::rdb::Writer;
+use gridkv_core::shard::Versioned;
+use gridkv_core::shards::{Shards, for_all};
+use gridkv_core::walk::Cursor;
 
 use super::{SessionCall, TaskCall};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{is_word, text};
-use crate::core::error::Error;
-use crate::core::rdb::Writer;
-use crate::core::shard::Versioned;
-use crate::core::shards::{Shards, for_all};
-use crate::core::walk::Cursor;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::tasks::pause;

@@ -1,5 +1,5 @@
 //! MULTI, DISCARD, WATCH and UNWATCH. EXEC belongs to the session, which runs the queued requests
-//! ([`block`](crate::server::block)).
+//! ([`gridkv_core::transaction`]).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,16 +7,16 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use gridkv_cluster::Version;
+use gridkv_core::account::{ENTRY_BYTES, Owner, Share};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{Command, Run};
+use gridkv_core::error::Error;
+use gridkv_core::job::Access;
+use gridkv_core::shard::Key;
+use gridkv_core::shards::{Shards, for_all};
+use gridkv_core::transaction::{Transaction, Watch};
 
 use super::{SessionCall, TaskCall};
-use crate::core::account::{ENTRY_BYTES, Owner, Share};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{Command, Run};
-use crate::core::error::Error;
-use crate::core::job::Access;
-use crate::core::shard::Key;
-use crate::core::shards::{Shards, for_all};
-use crate::core::transaction::{Transaction, Watch};
 use crate::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;

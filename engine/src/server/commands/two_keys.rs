@@ -1,6 +1,6 @@
 //! Commands whose keys belong together: RENAME, RENAMENX, COPY, MSETNX, LCS.
 //!
-//! On one node the first four run as one, whichever shards own their keys ([`block`](crate::server::block)). In a
+//! On one node the first four run as one, whichever shards own their keys ([`gridkv_core::transaction`]). In a
 //! cluster each key is changed by its own agreed change:
 //!
 //! - `RENAME`, `RENAMENX`, `COPY`: the new key is written in one step. `RENAME` then removes the old
@@ -17,21 +17,21 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use gridkv_cluster::{Token, Version};
-use gridkv_core::resp::{Reply, Value, parse_reply};
-
-use super::TaskCall;
-use crate::core::commands::bits::{Combined, Operation};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::multi_key::{
+use gridkv_core::commands::bits::{Combined, Operation};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::multi_key::{
     Move, Moved, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed, reply_renamed_if_absent,
 };
-use crate::core::commands::strings::len_integer;
-use crate::core::commands::table::command_of;
-use crate::core::commands::{integer, is_word};
-use crate::core::shard::overlay::{Found, Written};
-use crate::core::shard::{Condition, Expiry, SetOptions, SetOutcome};
-use crate::core::shards::Shards;
-use crate::core::transaction::Transaction;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::{integer, is_word};
+use gridkv_core::resp::{Reply, Value, parse_reply};
+use gridkv_core::shard::overlay::{Found, Written};
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome};
+use gridkv_core::shards::Shards;
+use gridkv_core::transaction::Transaction;
+
+use super::TaskCall;
 use crate::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_cluster::replication::Level;
+use gridkv_core::account::Owner;
+use gridkv_core::acl::User;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::core::account::Owner;
-use crate::core::acl::User;
 use crate::server::commands::scope::{Asker, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
 

@@ -20,7 +20,17 @@ mod transaction;
 use std::time::Instant;
 
 use gridkv_cluster::Token;
+use gridkv_core::account::Effort;
+use gridkv_core::acl::denied::Denied;
+use gridkv_core::commands::absent::family_of;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::{Command, Flag, Run, text};
+use gridkv_core::replies::{Complete, Replies};
+use gridkv_core::reply_to::Part;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
+use gridkv_core::shard::KEY_BYTES_MAX;
+use gridkv_core::wait::Hold;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
@@ -28,16 +38,6 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::core::account::Effort;
-use crate::core::acl::denied::Denied;
-use crate::core::commands::absent::family_of;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::table::command_of;
-use crate::core::commands::{Command, Flag, Run, text};
-use crate::core::replies::{Complete, Replies};
-use crate::core::reply_to::Part;
-use crate::core::shard::KEY_BYTES_MAX;
-use crate::core::wait::Hold;
 use crate::runtime::World;
 use crate::runtime::latencies::{Begun, Held};
 

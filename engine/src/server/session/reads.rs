@@ -4,14 +4,15 @@
 //! too large to be copied at once, or one cannot be read, the core declines. Then they are served again one by one, and
 //! a single one key by key, without isolation.
 
+use gridkv_core::commands::Command;
+use gridkv_core::machine::AtomicRequest;
+use gridkv_core::replies::Gather;
+use gridkv_core::reply_to::{Part, Waiter};
+use gridkv_core::transaction::Transaction;
+use gridkv_core::wait::Done;
+
 use super::transaction::Steps;
 use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
-use crate::core::commands::Command;
-use crate::core::machine::AtomicRequest;
-use crate::core::replies::Gather;
-use crate::core::reply_to::{Part, Waiter};
-use crate::core::transaction::Transaction;
-use crate::core::wait::Done;
 use crate::runtime::World;
 
 /// Most bytes of values that are read as one.

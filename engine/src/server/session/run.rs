@@ -4,17 +4,17 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::table::place_of;
+use gridkv_core::commands::{Command, Each, Flag, Run, text};
+use gridkv_core::replies::Gather;
+use gridkv_core::reply_to::{Asker, Part, Waiter};
+use gridkv_core::request::About;
 use gridkv_core::resp::{Arguments, Reply};
+use gridkv_core::wait::{Done, Hold};
 use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
-use crate::core::commands::failure::Failure;
-use crate::core::commands::table::place_of;
-use crate::core::commands::{Command, Each, Flag, Run, text};
-use crate::core::replies::Gather;
-use crate::core::reply_to::{Asker, Part, Waiter};
-use crate::core::request::About;
-use crate::core::wait::{Done, Hold};
 use crate::handle::Handle;
 use crate::runtime::World;
 use crate::runtime::tasks::{Urgency, pause};

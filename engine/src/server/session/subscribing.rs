@@ -1,10 +1,10 @@
 //! The subscriptions of a client: see [`feed`](crate::server::feed).
 
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{Command, Run, text};
 use gridkv_core::resp::Reply;
 
 use super::Session;
-use crate::core::commands::failure::Failure;
-use crate::core::commands::{Command, Run, text};
 use crate::runtime::World;
 use crate::server::feed::{Feed, is_served};
 

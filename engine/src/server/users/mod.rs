@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use crate::core::acl::rules::{Selector, group, has_blanks};
-use crate::core::acl::{DEFAULT, PasswordDigest, User, password_digest};
-use crate::core::commands::text;
+use gridkv_core::acl::rules::{Selector, group, has_blanks};
+use gridkv_core::acl::{DEFAULT, PasswordDigest, User, password_digest};
+use gridkv_core::commands::text;
 
 pub(crate) use self::refusals::Refusals;
 
@@ -266,7 +266,7 @@ mod tests {
             let shown = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
             let allowed = || {
                 let rights = |user: &Arc<User>| {
-                    crate::core::commands::table::all().iter().map(|it| user.root.permissions.has(it)).collect()
+                    gridkv_core::commands::table::all().iter().map(|it| user.check(it, &[]).is_ok()).collect()
                 };
                 users.all().iter().map(rights).collect::<Vec<Vec<bool>>>()
             };

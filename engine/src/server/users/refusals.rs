@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::core::acl::User;
-use crate::core::acl::denied::{Denied, Reason};
+use gridkv_core::acl::User;
+use gridkv_core::acl::denied::{Denied, Reason};
 
 /// Number of refusals that are kept.
 const REFUSAL_COUNT_MAX: usize = 128;
@@ -145,7 +145,7 @@ impl Known {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::acl::denied::OBJECT_BYTES_MAX;
+    use gridkv_core::acl::denied::OBJECT_BYTES_MAX;
 
     #[test]
     fn refusals_are_counted_and_bounded() {

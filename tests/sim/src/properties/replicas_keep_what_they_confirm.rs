@@ -1,10 +1,10 @@
 //! A replica that has confirmed a write has that version or a newer one after a crash, before any peer has helped it.
 //! Its promises hold, too.
 
-use gridkv::simulation::range_of;
 use gridkv_storage::Storage;
 
 use crate::clients::{key_of, token_of_key};
+use crate::driver::range_of;
 use crate::world::World;
 
 /// Checks the stores of a node that were just opened.

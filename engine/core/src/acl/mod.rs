@@ -1,0 +1,246 @@
+//! A user, with the right to send commands and to use keys, by the rules of Redis' ACL as far as strings need them.
+
+pub mod denied;
+pub mod rules;
+
+use sha2::{Digest as _, Sha256};
+
+use self::denied::{Denied, Reason};
+use self::rules::{KeyRule, Permissions, Selector, group};
+use crate::commands::Command;
+use crate::commands::scope::Rights;
+
+/// The user of connections that have not authenticated.
+pub const DEFAULT: &str = "default";
+
+/// SHA-256 of a password.
+pub type PasswordDigest = [u8; 32];
+
+#[derive(Clone, Debug)]
+/// A name with its passwords and rights.
+pub struct User {
+    /// Without blanks.
+    pub name: String,
+    /// False when nobody can log in as it.
+    pub is_on: bool,
+    /// Whether any password is accepted.
+    pub needs_no_password: bool,
+    passwords: Vec<PasswordDigest>,
+    /// The rules outside of parentheses.
+    pub root: Selector,
+    /// Further rights: one selector has to allow all of a request.
+    pub selectors: Vec<Selector>,
+    /// Whether it has all rights: checked for each request.
+    is_free: bool,
+}
+
+/// The form in which a password is kept.
+pub fn password_digest(password: &[u8]) -> PasswordDigest {
+    Sha256::digest(password).into()
+}
+
+/// Compares in constant time, so that the time does not show the first difference.
+fn is_same(a: &PasswordDigest, b: &PasswordDigest) -> bool {
+    a.iter().zip(b).fold(0, |found, (a, b)| found | (a ^ b)) == 0
+}
+
+fn hexadecimal(digest: &PasswordDigest) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A user without any rights.
+impl Default for User {
+    fn default() -> Self {
+        Self::new("")
+    }
+}
+
+impl Rights for User {
+    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String> {
+        self.check(command, words).err().map(|denied| denied.sentence(self))
+    }
+}
+
+impl User {
+    /// A user without any rights, and without a password to log in.
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            is_on: false,
+            needs_no_password: false,
+            passwords: Vec::new(),
+            root: Selector::none(),
+            selectors: Vec::new(),
+            is_free: false,
+        }
+    }
+
+    /// The user of connections that have not authenticated, or, with a password, that have used it.
+    pub fn first(password: Option<PasswordDigest>) -> Self {
+        let mut user = Self::new(DEFAULT);
+        user.is_on = true;
+        user.set_password(password);
+        user.root = Selector { permissions: Permissions::all(), keys: vec![KeyRule::all()] };
+        user.is_free = true;
+        user
+    }
+
+    /// Replaces all passwords by this one, or needs none.
+    pub fn set_password(&mut self, password: Option<PasswordDigest>) {
+        self.needs_no_password = password.is_none();
+        self.passwords = password.into_iter().collect();
+    }
+
+    /// Whether a login with this password succeeds. It takes the same time for any password.
+    pub fn accepts(&self, password: &[u8]) -> bool {
+        let digest = password_digest(password);
+        let found = self.passwords.iter().fold(false, |found, it| found | is_same(it, &digest));
+        self.is_on && (self.needs_no_password || found)
+    }
+
+    /// Whether it has all rights.
+    #[inline]
+    pub const fn is_free(&self) -> bool {
+        self.is_free
+    }
+
+    /// Checks that it may send a request.
+    pub fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
+        let Err(mut denied) = self.root.check(command, words) else { return Ok(()) };
+        for selector in &self.selectors {
+            match selector.check(command, words) {
+                Ok(()) => return Ok(()),
+                // A selector that allows the command has come nearest.
+                Err(its) if its.reason == Reason::Key => denied = its,
+                Err(_) => {}
+            }
+        }
+        Err(denied)
+    }
+
+    /// Whether it may hear of the key as a subscriber. Selectors do not count: they are for their commands.
+    pub fn may_read(&self, key: &[u8]) -> bool {
+        self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, true, false))
+    }
+
+    /// Its rights, as rules that [`User::with_rights`] reads on another node.
+    pub(crate) fn rights(&self) -> String {
+        let selectors = self.selectors.iter().map(|selector| format!(" ({selector})"));
+        std::iter::once(self.root.to_string()).chain(selectors).collect()
+    }
+
+    /// A user of another node, with these rights.
+    ///
+    /// # Errors
+    ///
+    /// The rule that this version does not know.
+    pub(crate) fn with_rights(name: &str, rights: &str) -> Result<Self, String> {
+        let mut user = Self::new(name);
+        group(rights.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
+        Ok(user)
+    }
+
+    /// Its rules, in the form in which they are set.
+    pub fn describe(&self) -> String {
+        let mut words = vec![if self.is_on { "on" } else { "off" }.to_owned()];
+        if self.needs_no_password {
+            words.push("nopass".to_owned());
+        }
+        words.extend(self.passwords.iter().map(|it| format!("#{}", hexadecimal(it))));
+        words.push(self.rights());
+        words.join(" ")
+    }
+
+    /// The digests of its passwords, in hexadecimal.
+    pub fn password_digests(&self) -> Vec<String> {
+        self.passwords.iter().map(hexadecimal).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::table::command_of;
+
+    fn user(rules: &str) -> User {
+        User::with_rights("it", rules).unwrap()
+    }
+
+    fn may(user: &User, request: &str) -> bool {
+        let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+        let command = command_of(words[0], || words.get(1).copied()).unwrap();
+        user.check(command, &words).is_ok()
+    }
+
+    #[test]
+    fn rules_say_which_commands_and_which_keys() {
+        let reader = user("on nopass ~cached:* %R~shared:* +@read +ping -strlen");
+        for (request, expected) in [
+            ("GET cached:1", true),
+            ("GET shared:1", true),
+            ("GET other", false),
+            ("MGET cached:1 other", false),
+            ("STRLEN cached:1", false),
+            ("SET cached:1 v", false),
+            ("PING", true),
+            ("CONFIG GET x", false),
+        ] {
+            assert_eq!(may(&reader, request), expected, "{request}");
+        }
+        let writer = user("on ~cached:* %R~shared:* %W~log +@all -@admin -config|get +debug");
+        assert!(may(&writer, "SET cached:1 v") && !may(&writer, "SET shared:1 v"));
+        assert!(may(&writer, "APPEND log v") && !may(&writer, "GET log"));
+        assert!(!may(&writer, "CONFIG GET x") && !may(&writer, "SHUTDOWN"));
+        assert!(may(&writer, "EVAL x 1 cached:1") && !may(&writer, "EVAL x 1 other"));
+        assert!(!may(&reader, "EVAL x 1 cached:1"));
+    }
+
+    #[test]
+    fn selector_has_to_allow_the_whole_request() {
+        let user = user("+get +mget ~a* (+set +mget ~b*)");
+        for (request, expected) in [
+            ("GET a", true),
+            ("SET b v", true),
+            ("MGET b1 b2", true),
+            ("GET b", false),
+            ("SET a v", false),
+            ("MGET a b", false),
+        ] {
+            assert_eq!(may(&user, request), expected, "{request}");
+        }
+    }
+
+    #[test]
+    fn foreign_rules_change_no_right() {
+        let rules = "+get +hget +@hash -swapdb +xinfo|stream +script|kill +json.get";
+        let user = user(rules);
+        let allowed =
+            crate::commands::table::all().iter().filter(|it| user.root.permissions.has(it));
+        assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);
+        assert!(user.describe().ends_with(rules));
+    }
+
+    #[test]
+    fn what_a_user_is_described_by_makes_the_same_one() {
+        for rules in [
+            "on >secret ~a* %R~b* +@all -@admin +config|get",
+            "on +get ~x (+set ~b*) ( ) (+append +hget %W~a*)",
+            "off nopass allkeys allcommands",
+            "on +get +set -@all +@string -append resetkeys ~x",
+        ] {
+            let first = user(rules);
+            let second = user(&first.describe());
+            assert_eq!(first.describe(), second.describe(), "{rules}");
+            assert!(second.accepts(b"secret") == first.accepts(b"secret"));
+            for request in
+                ["GET a1", "APPEND a1 x", "CONFIG GET x", "FLUSHALL", "SET b1 x", "GET x"]
+            {
+                assert_eq!(may(&first, request), may(&second, request), "{rules}: {request}");
+            }
+        }
+        assert!(user("on nopass ~* +@all").is_free() && !user("on nopass ~* +@all -get").is_free());
+        for wrong in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
+            assert!(User::new("it").apply(wrong).is_err(), "{wrong}");
+        }
+    }
+}

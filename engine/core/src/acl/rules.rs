@@ -1,0 +1,353 @@
+//! The rules of users. Each is one word, or a selector: words between parentheses.
+
+use std::fmt;
+
+use super::denied::{Denied, Reason};
+use super::{User, password_digest};
+use crate::commands::absent::is_foreign;
+use crate::commands::table::{all, place_of};
+use crate::commands::{Command, Flag, Run};
+use crate::glob;
+
+/// A pattern for keys that a user may read or write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyRule {
+    pattern: String,
+    reads: bool,
+    writes: bool,
+}
+
+impl KeyRule {
+    pub(crate) fn all() -> Self {
+        Self { pattern: "*".to_owned(), reads: true, writes: true }
+    }
+
+    pub(crate) fn is_all(&self) -> bool {
+        *self == Self::all()
+    }
+
+    pub(crate) fn allows(&self, key: &[u8], reads: bool, writes: bool) -> bool {
+        (self.reads || !reads)
+            && (self.writes || !writes)
+            && glob::matches(self.pattern.as_bytes(), key)
+    }
+}
+
+impl fmt::Display for KeyRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.reads, self.writes) {
+            (true, false) => f.write_str("%R")?,
+            (false, _) => f.write_str("%W")?,
+            (true, true) => {}
+        }
+        write!(f, "~{}", self.pattern)
+    }
+}
+
+/// The commands that a user may send.
+#[derive(Clone, Debug)]
+pub(crate) struct Permissions {
+    /// By their place in the table.
+    allowed: Vec<bool>,
+    /// The rules that have produced it, from the last one about all commands on.
+    rules: Vec<String>,
+}
+
+impl Permissions {
+    pub(crate) fn none() -> Self {
+        Self { allowed: vec![false; all().len()], rules: vec!["-@all".to_owned()] }
+    }
+
+    pub(crate) fn all() -> Self {
+        Self { allowed: vec![true; all().len()], rules: vec!["+@all".to_owned()] }
+    }
+
+    #[inline]
+    pub(crate) fn is_all(&self) -> bool {
+        self.rules.len() == 1 && self.rules[0] == "+@all"
+    }
+
+    pub(crate) fn has(&self, command: &Command) -> bool {
+        self.allowed[place_of(command)]
+    }
+
+    fn apply(&mut self, is_allowed: bool, name: &str) -> Result<(), String> {
+        let name = name.to_ascii_lowercase();
+        if name == "@all" {
+            *self = if is_allowed { Self::all() } else { Self::none() };
+            return Ok(());
+        }
+        // There is no other database.
+        let named = names_of(if name == "select|0" { "select" } else { &name });
+        if named.is_empty() && !is_foreign(&name) {
+            return Err("Unknown command or category name in ACL".to_owned());
+        }
+        for command in named {
+            self.allowed[place_of(command)] = is_allowed;
+        }
+        // Replaces earlier rules for the same name.
+        self.rules.retain(|rule| rule[1..] != name);
+        self.rules.push(format!("{}{name}", if is_allowed { '+' } else { '-' }));
+        Ok(())
+    }
+}
+
+impl fmt::Display for Permissions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.rules.join(" "))
+    }
+}
+
+/// The commands of a name: one command with its subcommands, or those of a category.
+pub fn names_of(name: &str) -> Vec<&'static Command> {
+    let inner = format!("{name}|");
+    let is_meant = |command: &&Command| match name.strip_prefix('@') {
+        Some(_) => categories(command).contains(&name),
+        None => command.name == name || command.name.starts_with(&inner),
+    };
+    all().iter().filter(is_meant).collect()
+}
+
+/// The categories of a command, with Redis' names, and `@server` and `@cluster`, which Redis does not have.
+pub fn categories(command: &Command) -> Vec<&'static str> {
+    // SET is fast here, and yet it does not belong to those who may only send fast commands.
+    let is_fast = command.has(Flag::Fast) && command.name != "set";
+    let speed = if is_fast { "@fast" } else { "@slow" };
+    // A container only describes its subcommands.
+    if matches!(command.run, Run::Container) {
+        return vec![speed];
+    }
+    let outer = command.name.split('|').next().unwrap_or_default();
+    let mut categories = vec![match (command.group, outer) {
+        (_, "command" | "wait" | "waitaof" | "asking" | "readonly" | "readwrite") => "@connection",
+        (_, "flushall" | "flushdb" | "dbsize") | ("generic", _) => "@keyspace",
+        ("string", _) => "@string",
+        ("bitmap", _) => "@bitmap",
+        ("connection", _) => "@connection",
+        ("pubsub", _) => "@pubsub",
+        ("transactions", _) => "@transaction",
+        ("scripting", _) => "@scripting",
+        ("cluster", _) => "@cluster",
+        _ => "@server",
+    }];
+    let is_admin = command.has(Flag::Admin) || outer == "lastsave";
+    categories.extend(is_admin.then_some("@admin"));
+    let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&outer);
+    categories.extend((is_admin || is_dangerous).then_some("@dangerous"));
+    categories.extend(["wait", "waitaof"].contains(&outer).then_some("@blocking"));
+    // What a script does is up to its commands.
+    if !command.is_script() {
+        categories.extend(command.has(Flag::Write).then_some("@write"));
+        categories.extend(command.has(Flag::ReadOnly).then_some("@read"));
+    }
+    categories.push(speed);
+    categories
+}
+
+/// Whether a text has bytes that end words in a file of users, or a zero.
+pub fn has_blanks(text: &str) -> bool {
+    text.bytes().any(|byte| byte == 0 || byte == 0x0b || byte.is_ascii_whitespace())
+}
+
+fn digest_of(text: &str) -> Result<[u8; 32], String> {
+    let mut digest = [0; 32];
+    let wrong = || {
+        "The provided password hash must be exactly 64 characters and contain only lowercase hexadecimal characters".to_owned()
+    };
+    if text.len() != 64
+        || !text.bytes().all(|it| it.is_ascii_digit() || (b'a'..=b'f').contains(&it))
+    {
+        return Err(wrong());
+    }
+    for (byte, at) in digest.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| wrong())?;
+    }
+    Ok(digest)
+}
+
+fn syntax() -> String {
+    "Syntax error".to_owned()
+}
+
+fn split_sign(rule: &str) -> Result<(char, &str), String> {
+    let mut signs = rule.chars();
+    Ok((signs.next().ok_or_else(syntax)?, signs.as_str()))
+}
+
+/// Joins the words of each selector into one rule.
+pub fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>, String> {
+    let mut rules = Vec::new();
+    while let Some(first) = words.next() {
+        let unmatched = || format!("Unmatched parenthesis in acl selector starting at '{first}'.");
+        let mut rule = first.to_owned();
+        while rule.starts_with('(') && !rule.ends_with(')') {
+            rule.extend([" ", words.next().ok_or_else(unmatched)?]);
+        }
+        rules.push(rule);
+    }
+    Ok(rules)
+}
+
+/// Commands, and the keys on which they are allowed. One selector has to allow all of a request.
+#[derive(Clone, Debug)]
+pub struct Selector {
+    pub(crate) permissions: Permissions,
+    pub(crate) keys: Vec<KeyRule>,
+}
+
+impl Selector {
+    pub(crate) fn none() -> Self {
+        Self { permissions: Permissions::none(), keys: Vec::new() }
+    }
+
+    pub(crate) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
+        if !self.permissions.has(command) && !command.has(Flag::NoAuth) {
+            return Err(Denied::new(Reason::Command, command.name.as_bytes()));
+        }
+        for (key, key_use) in command.uses_of(words) {
+            if !self.keys.iter().any(|rule| rule.allows(key, key_use.reads, key_use.writes)) {
+                return Err(Denied::new(Reason::Key, key));
+            }
+        }
+        Ok(())
+    }
+
+    /// Its rules about commands, as `ACL GETUSER` shows them.
+    pub fn command_rules(&self) -> String {
+        self.permissions.to_string()
+    }
+
+    /// Its patterns of keys, as `ACL GETUSER` shows them.
+    pub fn key_rules(&self) -> String {
+        self.keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    /// The names in its rules that only Redis or Valkey have.
+    pub fn foreign_names(&self) -> impl Iterator<Item = &str> {
+        self.permissions.rules.iter().map(|rule| &rule[1..]).filter(|name| is_foreign(name))
+    }
+
+    fn apply(&mut self, rule: &str) -> Result<(), String> {
+        match rule.to_ascii_lowercase().as_str() {
+            "allkeys" => self.keys = vec![KeyRule::all()],
+            "resetkeys" => self.keys.clear(),
+            "allcommands" => self.permissions = Permissions::all(),
+            "nocommands" => self.permissions = Permissions::none(),
+            // There are no channels and no databases to restrict.
+            "allchannels" | "resetchannels" | "alldbs" => {}
+            _ => return self.apply_sign(rule),
+        }
+        Ok(())
+    }
+
+    fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
+        let (sign, rest) = split_sign(rule)?;
+        // These are written into the file as they are.
+        if matches!(sign, '&' | '~' | '%') && has_blanks(rest) {
+            return Err(syntax());
+        }
+        match sign {
+            '+' | '-' => return self.permissions.apply(sign == '+', rest),
+            '&' => {}
+            '~' | '%' => {
+                let (access, pattern) = rule.split_once('~').ok_or_else(syntax)?;
+                let access = access.to_ascii_uppercase();
+                let (reads, writes) = (
+                    !access.contains('W') || access.contains('R'),
+                    !access.contains('R') || access.contains('W'),
+                );
+                if !["", "%R", "%W", "%RW", "%WR"].contains(&access.as_str()) || pattern.is_empty()
+                {
+                    return Err(syntax());
+                }
+                let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
+                if !self.keys.contains(&rule) {
+                    self.keys.push(rule);
+                }
+            }
+            _ => return Err(syntax()),
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.keys.iter().try_for_each(|rule| write!(f, "{rule} "))?;
+        write!(f, "&* {}", self.permissions)
+    }
+}
+
+impl User {
+    /// Applies a rule to the user.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the word is not a valid rule.
+    pub fn apply(&mut self, rule: &str) -> Result<(), String> {
+        self.apply_word(rule)?;
+        self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
+        Ok(())
+    }
+
+    /// Applies a rule without a sign.
+    fn apply_word(&mut self, rule: &str) -> Result<(), String> {
+        match rule.to_ascii_lowercase().as_str() {
+            "on" => self.is_on = true,
+            "off" => self.is_on = false,
+            "nopass" => {
+                self.needs_no_password = true;
+                self.passwords.clear();
+            }
+            "resetpass" => {
+                self.needs_no_password = false;
+                self.passwords.clear();
+            }
+            "clearselectors" => self.selectors.clear(),
+            "sanitize-payload" | "skip-sanitize-payload" => {}
+            "reset" => *self = Self::new(&self.name),
+            _ => return self.apply_sign(rule),
+        }
+        Ok(())
+    }
+
+    /// Applies a rule that begins with a sign.
+    fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
+        let (sign, rest) = split_sign(rule)?;
+        match sign {
+            '>' | '#' => {
+                let password =
+                    if sign == '>' { password_digest(rest.as_bytes()) } else { digest_of(rest)? };
+                self.needs_no_password = false;
+                if !self.passwords.contains(&password) {
+                    self.passwords.push(password);
+                }
+            }
+            '<' | '!' => {
+                let password =
+                    if sign == '<' { password_digest(rest.as_bytes()) } else { digest_of(rest)? };
+                let before = self.passwords.len();
+                self.passwords.retain(|it| *it != password);
+                if self.passwords.len() == before {
+                    return Err(
+                        "The password you are trying to remove from the user does not exist"
+                            .to_owned(),
+                    );
+                }
+            }
+            '(' => {
+                let mut selector = Selector::none();
+                for rule in rest.strip_suffix(')').ok_or_else(syntax)?.split_ascii_whitespace() {
+                    // In the file of users it would end the selector.
+                    if rule.ends_with(')') {
+                        return Err(syntax());
+                    }
+                    selector.apply(rule)?;
+                }
+                self.selectors.push(selector);
+            }
+            _ => return self.root.apply(rule),
+        }
+        Ok(())
+    }
+}

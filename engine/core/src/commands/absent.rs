@@ -1,0 +1,92 @@
+//! Commands of Redis for what is not kept here, so that the error for them can say so.
+
+use super::table::all;
+
+/// What they are about, with their names.
+const FAMILIES: [(&str, &str); 8] = [
+    (
+        "lists",
+        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
+         LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
+    ),
+    (
+        "sets",
+        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER SMOVE SPOP SRANDMEMBER \
+         SREM SSCAN SUNION SUNIONSTORE",
+    ),
+    (
+        "hashes",
+        "HDEL HEXISTS HEXPIRE HEXPIREAT HEXPIRETIME HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET \
+         HMSET HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HRANDFIELD HSCAN HSET HSETEX HSETNX HSTRLEN HTTL HVALS",
+    ),
+    (
+        "sorted sets",
+        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD ZINTERSTORE ZLEXCOUNT \
+         ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX \
+         ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION \
+         ZUNIONSTORE",
+    ),
+    (
+        "streams",
+        "XACK XACKDEL XADD XAUTOCLAIM XCLAIM XDEL XDELEX XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP XREVRANGE \
+         XSETID XTRIM",
+    ),
+    (
+        "places",
+        "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH \
+         GEOSEARCHSTORE",
+    ),
+    ("estimates of counts", "PFADD PFCOUNT PFMERGE"),
+    ("messages", "PUBLISH PUBSUB SPUBLISH SSUBSCRIBE SUNSUBSCRIBE"),
+];
+
+/// What a command is about that Redis has and this store does not keep.
+pub fn family_of(name: &str) -> Option<&'static str> {
+    let has = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
+    FAMILIES.iter().find(|(_, names)| has(names)).map(|(family, _)| *family)
+}
+
+/// The other commands and categories that only Redis 8 or Valkey 9 have.
+const OTHERS: &str = "\
+    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
+    arring arscan arseek arset bgrewriteaof client|caching client|capa client|getredir client|import-source \
+    client|tracking cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
+    cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
+    cluster|flushslots cluster|forget cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots \
+    cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
+    cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots failover fcall \
+    fcall_ro function|delete function|dump function|kill function|load function|restore function|stats hotkeys \
+    latency|graph lolwut memory|doctor memory|malloc-stats memory|purge memory|stats migrate module|load module|loadex \
+    module|unload monitor move pfdebug pfselftest psync replicaof restore-asking role script|debug script|kill \
+    script|show slaveof sort sort_ro swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember \
+    vrange vrem vsetattr vsim xcfgset xidmprecord xnack @array @bloom @cms @cuckoo @geo @hash @hyperloglog @json @list \
+    @search @set @sortedset @stream @tdigest @timeseries @topk";
+
+/// The words before the dot in the commands of the modules that come with Redis 8.
+const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
+
+/// True when a rule of a user names a command or a category that only Redis or Valkey have. `name` is in lower case.
+pub(crate) fn is_foreign(name: &str) -> bool {
+    let (outer, inner) = name.split_once('|').unwrap_or((name, ""));
+    let is_word = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
+    let is_known = family_of(outer).is_some()
+        || OTHERS.split(' ').any(|it| it == name || it == outer)
+        || name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
+        || (inner == "help" && all().iter().any(|it| it.name == outer));
+    is_word && is_known
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::table::all;
+
+    #[test]
+    fn family_is_of_what_is_absent_only() {
+        assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
+        assert_eq!(family_of("FOO"), None);
+        let present = all().iter().map(|command| command.name);
+        let told: Vec<&str> = present.filter(|name| is_foreign(name)).collect();
+        assert_eq!(told, [""; 0]);
+    }
+}

@@ -1,0 +1,600 @@
+//! Commands on the bits of a value: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP, BITFIELD. Bit 0 is the highest of the
+//! first byte.
+
+use super::failure::Failure;
+use super::key_use::{InOrder, READS, UPDATES};
+use super::scope::Bench;
+use super::strings::{check_len, len_integer};
+use super::{KeyCall, integer, is_word};
+use crate::error::Error;
+use crate::resp::Reply;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// Largest number of bits that a value may have, as in Redis: 512 MiB.
+const BIT_COUNT_MAX: u64 = 1 << 32;
+
+fn bit_offset(word: &[u8]) -> Result<u64> {
+    let offset = integer(word).ok().and_then(|offset| u64::try_from(offset).ok());
+    offset.filter(|offset| *offset < BIT_COUNT_MAX).ok_or_else(wrong_offset)
+}
+
+fn wrong_offset() -> Failure {
+    Failure::text("ERR bit offset is not an integer or out of range")
+}
+
+fn byte_of(offset: u64) -> usize {
+    usize::try_from(offset / 8).expect("it is below the bound")
+}
+
+fn bit(value: &[u8], offset: u64) -> bool {
+    let byte = value.get(byte_of(offset)).copied().unwrap_or(0);
+    byte >> (7 - offset % 8) & 1 == 1
+}
+
+fn set_bit_of(value: &mut [u8], offset: u64, is_set: bool) {
+    let mask = 1 << (7 - offset % 8);
+    let byte = &mut value[byte_of(offset)];
+    *byte = if is_set { *byte | mask } else { *byte & !mask };
+}
+
+/// `GETBIT key offset`
+pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
+    let offset = bit_offset(call.arguments[2])?;
+    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    call.reply.integer(i64::from(bit(value, offset)));
+    Ok(())
+}
+
+/// `SETBIT key offset value`
+pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
+    let offset = bit_offset(call.arguments[2])?;
+    let is_set = match call.arguments[3] {
+        b"0" => false,
+        b"1" => true,
+        _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
+    };
+    let bytes_max = call.shard.value_bytes_max();
+    let before = call.shard.rewrite(call.key, |value, _| {
+        let before = bit(value, offset);
+        let len = byte_of(offset) + 1;
+        let grows = value.len() < len;
+        if grows {
+            check_len(len, bytes_max)?;
+            value.resize(len, 0);
+        }
+        set_bit_of(value, offset, is_set);
+        Ok::<_, Failure>((grows || before != is_set, before))
+    })?;
+    call.reply.integer(i64::from(before));
+    Ok(())
+}
+
+/// A range of bits, both ends inclusive.
+type BitRange = (u64, u64);
+
+/// Reads `start [end [BYTE | BIT]]` for a value of `len` bytes; `None` for an empty range.
+fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
+    let unit: i64 = match words.get(2) {
+        None => 8,
+        Some(word) if is_word(word, "BYTE") => 8,
+        Some(word) if is_word(word, "BIT") => 1,
+        Some(_) => return Err(Failure::Syntax),
+    };
+    let count = len_integer(len) * (8 / unit);
+    let (start, end) = (integer(words[0])?, words.get(1).map_or(Ok(-1), |word| integer(word))?);
+    let from_start = |index: i64| if index < 0 { (count + index).max(0) } else { index };
+    let (start, end) = (from_start(start), from_start(end).min(count - 1));
+    if start > end {
+        return Ok(None);
+    }
+    let bits = |index: i64| u64::try_from(index * unit).expect("it is within the value");
+    Ok(Some((bits(start), bits(end + 1) - 1)))
+}
+
+/// `BITCOUNT key [start [end [BYTE | BIT]]]`
+pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
+    let words = &call.arguments[2..];
+    if words.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let range = if words.is_empty() {
+        (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
+    } else {
+        // Two ends before the value are both its first byte. Only BITCOUNT looks at their order.
+        let end = |at: usize| words.get(at).and_then(|word| integer(word).ok());
+        let is_reversed = end(0).zip(end(1)).is_some_and(|(start, end)| end < start && start < 0);
+        parse_range(words, value.len())?.filter(|_| !is_reversed)
+    };
+    let count = range.map_or(0, |(first, last)| {
+        let bytes = &value[byte_of(first)..=byte_of(last)];
+        let (words, rest) = bytes.as_chunks();
+        let all: u64 = words.iter().map(|it| u64::from(u64::from_ne_bytes(*it).count_ones())).sum();
+        let all = all + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
+        let before = (bytes[0] & !(0xff >> (first % 8))).count_ones();
+        let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
+        all - u64::from(before + after.count_ones())
+    });
+    call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
+    Ok(())
+}
+
+/// `BITPOS key bit [start [end [BYTE | BIT]]]`: the position of the first bit with this value. If no end is given,
+/// zeros follow the value.
+pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
+    let wanted = match call.arguments[2] {
+        b"0" => false,
+        b"1" => true,
+        word if integer(word).is_ok() => {
+            return Err(Failure::text("ERR The bit argument must be 1 or 0."));
+        }
+        _ => return Err(Failure::NotAnInteger),
+    };
+    let words = &call.arguments[3..];
+    if words.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    if !words.is_empty() {
+        // Invalid arguments are an error whether or not there is a value.
+        parse_range(words, 0)?;
+    }
+    let found = call.shard.read(call.key)?;
+    let Some(value) = found.map(|record| record.value) else {
+        call.reply.integer(if wanted { -1 } else { 0 });
+        return Ok(());
+    };
+    let range = if words.is_empty() {
+        (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
+    } else {
+        parse_range(words, value.len())?
+    };
+    let found = range.and_then(|range| first_bit(value, range, wanted));
+    let reply = match found {
+        Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
+        None if !wanted && words.len() < 2 && range.is_some() => len_integer(value.len()) * 8,
+        None => -1,
+    };
+    call.reply.integer(reply);
+    Ok(())
+}
+
+fn first_bit(value: &[u8], (first, last): BitRange, wanted: bool) -> Option<u64> {
+    // Bytes without such a bit are skipped.
+    let none = if wanted { 0x00 } else { 0xff };
+    let mut at = first;
+    while at <= last {
+        if at.is_multiple_of(8) && value[byte_of(at)] == none {
+            // Many at a time, as long as they are the same.
+            let (chunks, _) = value[byte_of(at)..].as_chunks::<64>();
+            let same = chunks.iter().take_while(|chunk| **chunk == [none; 64]).count();
+            at += if same > 0 { 64 * 8 * same as u64 } else { 8 };
+        } else if bit(value, at) == wanted {
+            return Some(at);
+        } else {
+            at += 1;
+        }
+    }
+    None
+}
+
+/// Values that a `BITOP` has combined so far, one at a time: a few words can name a long one many times.
+#[derive(Debug, Default)]
+pub struct Combined {
+    /// The first value, where it is treated apart from the others.
+    first: Vec<u8>,
+    all: Vec<u8>,
+    /// The bits that are set in more than one value.
+    more: Vec<u8>,
+    /// Whether `all` is the result.
+    is_finished: bool,
+}
+
+/// The operation of a `BITOP`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the words of BITOP")]
+pub enum Operation {
+    And,
+    Or,
+    Xor,
+    Not,
+    Diff,
+    Diff1,
+    AndOr,
+    One,
+}
+
+impl Operation {
+    /// Parses the words of a request.
+    pub fn parse(words: &[&[u8]]) -> Result<Self> {
+        let all = [
+            ("AND", Self::And),
+            ("OR", Self::Or),
+            ("XOR", Self::Xor),
+            ("NOT", Self::Not),
+            ("DIFF", Self::Diff),
+            ("DIFF1", Self::Diff1),
+            ("ANDOR", Self::AndOr),
+            ("ONE", Self::One),
+        ];
+        let known = all.into_iter().find(|(name, _)| is_word(words[1], name));
+        let (_, operation) = known.ok_or(Failure::Syntax)?;
+        let source_count = words.len() - 3;
+        if operation == Self::Not && source_count != 1 {
+            return Err(Failure::text("ERR BITOP NOT must be called with a single source key."));
+        }
+        if operation.sets_first_apart() && source_count < 2 {
+            let text =
+                "ERR BITOP DIFF, DIFF1 and ANDOR must be called with at least two source keys.";
+            return Err(Failure::text(text));
+        }
+        Ok(operation)
+    }
+
+    const fn sets_first_apart(self) -> bool {
+        matches!(self, Self::Diff | Self::Diff1 | Self::AndOr)
+    }
+}
+
+impl Combined {
+    /// Adds the value of the source at `index`.
+    pub fn add(&mut self, operation: Operation, index: usize, value: &[u8]) {
+        match operation {
+            _ if index == 0 && operation.sets_first_apart() => self.first = value.to_vec(),
+            _ if index == 0 => self.all = value.to_vec(),
+            Operation::And => merge(&mut self.all, value, |all, value| all & value),
+            Operation::Xor => merge(&mut self.all, value, |all, value| all ^ value),
+            Operation::One => {
+                let mut twice = value.to_vec();
+                merge(&mut twice, &self.all, |value, all| value & all);
+                merge(&mut self.more, &twice, |more, twice| more | twice);
+                merge(&mut self.all, value, |all, value| all | value);
+            }
+            _ => merge(&mut self.all, value, |all, value| all | value),
+        }
+    }
+
+    /// The result, after all values were added.
+    pub fn finish(&mut self, operation: Operation) -> &[u8] {
+        if std::mem::replace(&mut self.is_finished, true) {
+            return &self.all;
+        }
+        let Self { first, all, more, .. } = self;
+        match operation {
+            Operation::And | Operation::Or | Operation::Xor => {}
+            Operation::Not => merge(all, &[], |all, _| !all),
+            Operation::One => merge(all, more, |all, more| all & !more),
+            Operation::Diff => merge(all, first, |others, first| first & !others),
+            Operation::Diff1 => merge(all, first, |others, first| !first & others),
+            Operation::AndOr => merge(all, first, |others, first| first & others),
+        }
+        all
+    }
+}
+
+/// Combines `all` with `value`, eight bytes at a time; the shorter of them ends in zeros.
+fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
+    all.resize(all.len().max(value.len()), 0);
+    let (both, rest) = all.split_at_mut(value.len());
+    let (words, last) = both.as_chunks_mut();
+    let (value_words, value_last) = value.as_chunks();
+    let word = |all: &mut [u8; 8], value: [u8; 8]| {
+        *all = combine(u64::from_ne_bytes(*all), u64::from_ne_bytes(value)).to_ne_bytes();
+    };
+    let byte = |all: &mut u8, value: u8| {
+        *all = combine(u64::from(*all), u64::from(value)).to_le_bytes()[0];
+    };
+    words.iter_mut().zip(value_words).for_each(|(all, value)| word(all, *value));
+    last.iter_mut().zip(value_last).for_each(|(all, value)| byte(all, *value));
+    let (words, last) = rest.as_chunks_mut();
+    words.iter_mut().for_each(|all| word(all, [0; 8]));
+    last.iter_mut().for_each(|all| byte(all, 0));
+}
+
+/// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key ...]`
+pub(crate) fn combine(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let operation = Operation::parse(words)?;
+    let sources = &words[3..];
+    let mut memo = bench.take_memo();
+    bench.do_parts(&mut memo, sources.len(), |bench, memo, at| {
+        let key = bench.key(sources[at]);
+        let record = bench.of(key.token).read(key)?;
+        let value = record.as_ref().map_or(&[][..], |record| record.value);
+        memo.combined.add(operation, at, value);
+        Ok(true)
+    })?;
+    let combined = memo.combined.finish(operation);
+    let (len, target) = (combined.len(), bench.key(words[2]));
+    let shard = bench.of(target.token);
+    let written = match combined {
+        [] => shard.remove(target),
+        combined => shard.write(target, combined, None),
+    };
+    if written == Err(Error::Busy) {
+        bench.keep_memo(memo);
+    }
+    written?;
+    reply.integer(len_integer(len));
+    Ok(())
+}
+
+/// An integer within a value.
+#[derive(Clone, Copy)]
+struct Field {
+    is_signed: bool,
+    /// 1 to 64; at most 63 if unsigned.
+    bits: u32,
+    offset: u64,
+}
+
+/// The treatment of a sum that the field cannot hold.
+#[derive(Clone, Copy)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+enum FieldStep {
+    Get(Field),
+    Set(Field, i64, Overflow),
+    Add(Field, i64, Overflow),
+}
+
+impl Field {
+    fn parse(kind: &[u8], offset: &[u8]) -> Result<Self> {
+        let wrong_kind = || {
+            let text = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but \
+                        i64 is.";
+            Failure::text(text)
+        };
+        let (sign, bits) = kind.split_first().ok_or_else(wrong_kind)?;
+        let is_signed = match sign {
+            b'i' => true,
+            b'u' => false,
+            _ => return Err(wrong_kind()),
+        };
+        let bits = integer(bits).ok().and_then(|bits| u32::try_from(bits).ok());
+        let bits_max = if is_signed { 64 } else { 63 };
+        let bits = bits.filter(|bits| (1..=bits_max).contains(bits)).ok_or_else(wrong_kind)?;
+        let (offset, factor) = match offset.strip_prefix(b"#") {
+            Some(index) => (index, u64::from(bits)),
+            None => (offset, 1),
+        };
+        let offset = integer(offset).ok().and_then(|offset| u64::try_from(offset).ok());
+        let offset = offset.and_then(|offset| offset.checked_mul(factor));
+        let is_within = |offset: &u64| offset.saturating_add(u64::from(bits)) <= BIT_COUNT_MAX;
+        let offset = offset.filter(is_within).ok_or_else(wrong_offset)?;
+        Ok(Self { is_signed, bits, offset })
+    }
+
+    fn get(self, value: &[u8]) -> i64 {
+        // The bytes around it, as one number: at most nine.
+        let (first, last) = (byte_of(self.offset), self.value_bytes());
+        let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
+        let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
+        let behind = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
+        let mask = u128::MAX >> (u128::BITS - self.bits);
+        let raw = u64::try_from(bytes >> behind & mask).expect("it has at most 64 bits");
+        // Extends the sign.
+        let shift = 64 - self.bits;
+        if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }
+    }
+
+    fn set(self, value: &mut [u8], number: i64) {
+        for at in 0..u64::from(self.bits) {
+            let is_set = number >> (u64::from(self.bits) - 1 - at) & 1 == 1;
+            set_bit_of(value, self.offset + at, is_set);
+        }
+    }
+
+    /// Smallest length in bytes of a value that contains the field.
+    fn value_bytes(self) -> usize {
+        byte_of(self.offset + u64::from(self.bits) - 1) + 1
+    }
+
+    /// The smallest and the largest number of the field.
+    fn bounds(self) -> (i128, i128) {
+        if self.is_signed {
+            (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1)
+        } else {
+            (0, (1 << self.bits) - 1)
+        }
+    }
+
+    /// A number as the field interprets it: if it is unsigned, a negative number is a very large
+    /// one.
+    fn read(self, number: i64) -> i128 {
+        if self.is_signed { number.into() } else { number.cast_unsigned().into() }
+    }
+
+    /// Applies the overflow rule to a number that may be too large or too small.
+    fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
+        let (min, max) = self.bounds();
+        let fits = |number: i128| i64::try_from(number).expect("fields have at most 64 bits");
+        if (min..=max).contains(&number) {
+            return Some(fits(number));
+        }
+        match overflow {
+            Overflow::Fail => None,
+            Overflow::Saturate => Some(fits(number.clamp(min, max))),
+            Overflow::Wrap => Some(fits((number - min).rem_euclid(max - min + 1) + min)),
+        }
+    }
+}
+
+fn parse_steps(words: &[&[u8]]) -> Result<Vec<FieldStep>> {
+    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut rest = words.iter().copied();
+    while let Some(word) = rest.next() {
+        let mut next = || rest.next().ok_or(Failure::Syntax);
+        if is_word(word, "OVERFLOW") {
+            overflow = match next()? {
+                word if is_word(word, "WRAP") => Overflow::Wrap,
+                word if is_word(word, "SAT") => Overflow::Saturate,
+                word if is_word(word, "FAIL") => Overflow::Fail,
+                _ => return Err(Failure::text("ERR Invalid OVERFLOW type specified")),
+            };
+        } else if is_word(word, "GET") {
+            steps.push(FieldStep::Get(Field::parse(next()?, next()?)?));
+        } else if is_word(word, "SET") {
+            let field = Field::parse(next()?, next()?)?;
+            steps.push(FieldStep::Set(field, integer(next()?)?, overflow));
+        } else if is_word(word, "INCRBY") {
+            let field = Field::parse(next()?, next()?)?;
+            steps.push(FieldStep::Add(field, integer(next()?)?, overflow));
+        } else {
+            return Err(Failure::Syntax);
+        }
+    }
+    Ok(steps)
+}
+
+/// What a `BITFIELD` does with its key: it only reads if all of its steps are `GET`.
+pub(crate) fn field_use(words: &[&[u8]]) -> InOrder {
+    let mut rest = words.get(2..).unwrap_or_default();
+    loop {
+        rest = match rest {
+            [] => return READS,
+            [word, _, _, rest @ ..] if is_word(word, "GET") => rest,
+            [word, _, rest @ ..] if is_word(word, "OVERFLOW") => rest,
+            _ => return UPDATES,
+        };
+    }
+}
+
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET type offset value | INCRBY type offset increment
+/// ...]`
+pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
+    let steps = parse_steps(&call.arguments[2..])?;
+    let bytes_max = call.shard.value_bytes_max();
+    let replies = call.shard.rewrite(call.key, |value, _| {
+        let mut replies: Vec<Option<i64>> = Vec::with_capacity(steps.len());
+        let mut is_written = false;
+        for step in &steps {
+            let (field, new) = match step {
+                FieldStep::Get(field) => {
+                    replies.push(Some(field.get(value)));
+                    continue;
+                }
+                FieldStep::Set(field, number, overflow) => {
+                    let new = field.fit(field.read(*number), *overflow);
+                    replies.push(new.map(|_| field.get(value)));
+                    (field, new)
+                }
+                FieldStep::Add(field, delta, overflow) => {
+                    let sum = i128::from(field.get(value)) + i128::from(*delta);
+                    let new = field.fit(sum, *overflow);
+                    replies.push(new);
+                    (field, new)
+                }
+            };
+            // As in Redis, the value grows even for a step that fails.
+            if value.len() < field.value_bytes() {
+                check_len(field.value_bytes(), bytes_max)?;
+                value.resize(field.value_bytes(), 0);
+                is_written = true;
+            }
+            if let Some(new) = new.filter(|new| *new != field.get(value)) {
+                field.set(value, new);
+                is_written = true;
+            }
+        }
+        Ok::<_, Failure>((is_written, replies))
+    })?;
+    reply_numbers(call, &replies);
+    Ok(())
+}
+
+/// `BITFIELD_RO key [GET type offset ...]`
+pub(crate) fn read_field(call: &mut KeyCall<'_, '_>) -> Result {
+    let mut fields = Vec::new();
+    for step in parse_steps(&call.arguments[2..])? {
+        let FieldStep::Get(field) = step else {
+            return Err(Failure::text("ERR BITFIELD_RO only supports the GET subcommand"));
+        };
+        fields.push(field);
+    }
+    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let replies: Vec<Option<i64>> = fields.iter().map(|field| Some(field.get(value))).collect();
+    reply_numbers(call, &replies);
+    Ok(())
+}
+
+fn reply_numbers(call: &mut KeyCall<'_, '_>, numbers: &[Option<i64>]) {
+    call.reply.array(numbers.len());
+    for number in numbers {
+        match number {
+            Some(number) => call.reply.integer(*number),
+            None => call.reply.null(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_of_any_width_and_place_keep_their_numbers_and_their_neighbours() {
+        let mut rng = fastrand::Rng::with_seed(7);
+        for _ in 0..20_000 {
+            let is_signed = rng.bool();
+            let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
+            let field = Field { is_signed, bits, offset: rng.u64(..40) };
+            let mut value: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
+            let before = value.clone();
+            let number = field.fit(i128::from(rng.i64(..)), Overflow::Wrap).unwrap();
+            field.set(&mut value, number);
+            assert_eq!(field.get(&value), number);
+            let outside =
+                (0..112).filter(|at| !(field.offset..field.offset + u64::from(bits)).contains(at));
+            assert!(outside.into_iter().all(|at| bit(&value, at) == bit(&before, at)));
+        }
+    }
+
+    #[test]
+    fn what_a_field_cannot_hold_wraps_stops_or_fails() {
+        let field = Field { is_signed: true, bits: 8, offset: 0 };
+        assert_eq!(field.fit(128, Overflow::Wrap), Some(-128));
+        assert_eq!(field.fit(-129, Overflow::Saturate), Some(-128));
+        assert_eq!(field.fit(1_000, Overflow::Fail), None);
+        let field = Field { is_signed: false, bits: 2, offset: 0 };
+        assert_eq!(field.fit(5, Overflow::Wrap), Some(1));
+        assert_eq!(field.fit(-1, Overflow::Wrap), Some(3));
+    }
+
+    #[test]
+    fn values_are_combined_one_at_a_time() {
+        let values: [&[u8]; 3] = [&[0b1100, 0b1111], &[0b1010], &[0b1001, 0b0001, 0b1000]];
+        for (name, expected) in [
+            ("AND", [0b1000, 0, 0]),
+            ("OR", [0b1111, 0b1111, 0b1000]),
+            ("XOR", [0b1111, 0b1110, 0b1000]),
+            ("DIFF", [0b0100, 0b1110, 0]),
+            ("DIFF1", [0b0011, 0, 0b1000]),
+            ("ANDOR", [0b1000, 0b0001, 0]),
+            ("ONE", [0b0111, 0b1110, 0b1000]),
+        ] {
+            let words: [&[u8]; 6] = [b"BITOP", name.as_bytes(), b"to", b"a", b"b", b"c"];
+            let operation = Operation::parse(&words).unwrap();
+            let mut combined = Combined::default();
+            for (index, value) in values.iter().enumerate() {
+                combined.add(operation, index, value);
+            }
+            assert_eq!(combined.finish(operation), expected, "{name}");
+            assert_eq!(combined.finish(operation), expected, "{name}, asked again");
+        }
+    }
+
+    #[test]
+    fn ranges_are_cut_like_redis_cuts_them() {
+        let range = |words: &[&[u8]]| parse_range(words, 3).unwrap();
+        assert_eq!(range(&[b"0", b"-1"]), Some((0, 23)));
+        assert_eq!(range(&[b"1", b"1"]), Some((8, 15)));
+        assert_eq!(range(&[b"5", b"9", b"BIT"]), Some((5, 9)));
+        assert_eq!(range(&[b"-2", b"-3"]), None);
+        assert_eq!(range(&[b"7", b"9"]), None);
+        assert_eq!(parse_range(&[b"0", b"-1"], 0).unwrap(), None);
+    }
+}

@@ -1,0 +1,301 @@
+//! Commands with a condition on the value: DIGEST, DELEX, DELIFEQ, and the conditions of SET; and INCREX,
+//! MSETEX.
+
+use gridkv_cluster::WallTime;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::failure::Failure;
+use super::scope::Bench;
+use super::strings::{Unit, add_floats, parse_float, positive_time};
+use super::{KeyCall, integer, is_word};
+use crate::error::Error;
+use crate::resp::Reply;
+use crate::shard::parse_integer;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+#[derive(Clone, Copy)]
+pub(super) enum OnlyIf<'a> {
+    Absent,
+    Present,
+    Equal(&'a [u8]),
+    Unequal(&'a [u8]),
+    Digest(u64),
+    OtherDigest(u64),
+}
+
+impl<'a> OnlyIf<'a> {
+    /// Parses a condition that begins with `word`; `None` if no condition begins like that.
+    pub(super) fn parse(
+        word: &[u8],
+        rest: &mut impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Option<Self>> {
+        let mut value = || rest.next().ok_or(Failure::Syntax);
+        Ok(Some(match word {
+            _ if is_word(word, "NX") => Self::Absent,
+            _ if is_word(word, "XX") => Self::Present,
+            _ if is_word(word, "IFEQ") => Self::Equal(value()?),
+            _ if is_word(word, "IFNE") => Self::Unequal(value()?),
+            _ if is_word(word, "IFDEQ") => Self::Digest(parse_digest(value()?)?),
+            _ if is_word(word, "IFDNE") => Self::OtherDigest(parse_digest(value()?)?),
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Whether it only depends on whether there is a value.
+    pub(super) const fn is_about_presence(self) -> bool {
+        matches!(self, Self::Absent | Self::Present)
+    }
+
+    /// Whether the condition holds. A missing value is unequal to everything.
+    pub(super) fn holds(self, value: Option<&[u8]>) -> bool {
+        match self {
+            Self::Absent => value.is_none(),
+            Self::Present => value.is_some(),
+            Self::Equal(expected) => value == Some(expected),
+            Self::Unequal(other) => value != Some(other),
+            Self::Digest(expected) => value.is_some_and(|value| xxh3_64(value) == expected),
+            Self::OtherDigest(other) => value.is_none_or(|value| xxh3_64(value) != other),
+        }
+    }
+}
+
+fn parse_digest(word: &[u8]) -> Result<u64> {
+    let is_digest = word.len() == 16 && word.iter().all(u8::is_ascii_hexdigit);
+    let text = std::str::from_utf8(word).ok().filter(|_| is_digest);
+    let digest = text.and_then(|text| u64::from_str_radix(text, 16).ok());
+    digest.ok_or_else(|| Failure::text("ERR digest must be exactly 16 hexadecimal characters"))
+}
+
+/// `DIGEST key`: XXH3-64 of the value.
+pub(super) fn digest(call: &mut KeyCall<'_, '_>) -> Result {
+    match call.shard.read(call.key)? {
+        Some(record) => call.reply.bulk(format!("{:016x}", xxh3_64(record.value)).as_bytes()),
+        None => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// `DELIFEQ key value`
+pub(super) fn delete_if_equal(call: &mut KeyCall<'_, '_>) -> Result {
+    delete_only_if(call, OnlyIf::Equal(call.arguments[2]))
+}
+
+/// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
+pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
+    let mut rest = call.arguments[2..].iter().copied();
+    let Some(word) = rest.next() else {
+        let is_deleted = call.shard.remove(call.key)?;
+        call.reply.integer(i64::from(is_deleted));
+        return Ok(());
+    };
+    let only_if = OnlyIf::parse(word, &mut rest)?.filter(|only_if| !only_if.is_about_presence());
+    let only_if = only_if.filter(|_| rest.next().is_none()).ok_or(Failure::Syntax)?;
+    delete_only_if(call, only_if)
+}
+
+fn delete_only_if(call: &mut KeyCall<'_, '_>, only_if: OnlyIf<'_>) -> Result {
+    let found = call.shard.read(call.key)?;
+    let holds = found.is_some_and(|record| only_if.holds(Some(record.value)));
+    if holds {
+        call.shard.remove(call.key)?;
+    }
+    call.reply.integer(i64::from(holds));
+    Ok(())
+}
+
+/// The arguments of `INCREX` after its key.
+struct Increment<'a> {
+    by: Option<&'a [u8]>,
+    is_float: bool,
+    min: Option<&'a [u8]>,
+    max: Option<&'a [u8]>,
+    saturates: bool,
+    /// `Some(None)` removes the expiry.
+    expires_at: Option<Option<WallTime>>,
+    /// Whether the expiry is only for a value that has none.
+    only_without: bool,
+    only_if: Option<OnlyIf<'a>>,
+}
+
+fn parse_increment<'a>(words: &[&'a [u8]], now: WallTime) -> Result<Increment<'a>> {
+    let mut parsed = Increment {
+        by: None,
+        is_float: false,
+        min: None,
+        max: None,
+        saturates: false,
+        expires_at: None,
+        only_without: false,
+        only_if: None,
+    };
+    let mut rest = words.iter().copied();
+    while let Some(word) = rest.next() {
+        let is_float = is_word(word, "BYFLOAT");
+        if is_float || is_word(word, "BYINT") {
+            let by = parsed.by.replace(rest.next().ok_or(Failure::Syntax)?);
+            parsed.is_float = is_float;
+            if by.is_some() {
+                return Err(Failure::Syntax);
+            }
+        } else if is_word(word, "LBOUND") {
+            parsed.min = Some(rest.next().ok_or(Failure::Syntax)?);
+        } else if is_word(word, "UBOUND") {
+            parsed.max = Some(rest.next().ok_or(Failure::Syntax)?);
+        } else if is_word(word, "SATURATE") {
+            parsed.saturates = true;
+        } else if is_word(word, "ENX") {
+            parsed.only_without = true;
+        } else if is_word(word, "NX") || is_word(word, "XX") {
+            parsed.only_if = OnlyIf::parse(word, &mut rest)?;
+        } else {
+            let expires_at = if is_word(word, "PERSIST") {
+                None
+            } else {
+                let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+                let amount = rest.next().ok_or(Failure::Syntax)?;
+                Some(positive_time(unit, amount, now, "increx")?)
+            };
+            if parsed.expires_at.replace(expires_at).is_some() {
+                return Err(Failure::Syntax);
+            }
+        }
+    }
+    let is_set = matches!(parsed.expires_at, Some(Some(_)));
+    if parsed.only_without && !is_set { Err(Failure::Syntax) } else { Ok(parsed) }
+}
+
+/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND min] [UBOUND max] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST]
+/// [ENX] [NX | XX]`: returns the new value, and the amount that was added. A sum outside the bounds is not written,
+/// or, with `SATURATE`, replaced by the bound.
+pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
+    let options = parse_increment(&call.arguments[2..], call.shard.now())?;
+    let record = call.shard.read(call.key)?;
+    let (value, before) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
+    let may = options.only_if.is_none_or(|only_if| only_if.holds(value));
+    let current = value.unwrap_or(b"0").to_vec();
+    let (is_done, new, added) = if options.is_float {
+        add_float(&current, &options)
+    } else {
+        add_integer(&current, &options)
+    }?;
+    let is_done = is_done && may;
+    if is_done {
+        let expires_at = match options.expires_at {
+            Some(at) if !options.only_without || before.is_none() => at,
+            _ => before,
+        };
+        if expires_at.is_some_and(|at| at <= call.shard.now()) {
+            call.shard.remove(call.key)?;
+        } else {
+            call.shard.write(call.key, new.as_bytes(), expires_at)?;
+        }
+    }
+    let unchanged = String::from_utf8_lossy(&current).into_owned();
+    call.reply.array(2);
+    for text in if is_done { [new, added] } else { [unchanged, "0".to_owned()] } {
+        match text.parse::<i64>() {
+            Ok(number) if !options.is_float => call.reply.integer(number),
+            _ if call.reply.protocol() == crate::resp::Protocol::Resp3 => {
+                call.reply.double(text.parse().unwrap_or(f64::NAN));
+            }
+            _ => call.reply.bulk(text.as_bytes()),
+        }
+    }
+    Ok(())
+}
+
+/// Whether a sum may be written, the sum, and the amount that was added.
+type Sum = (bool, String, String);
+
+fn add_integer(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
+    let current = parse_integer(current).ok_or(Failure::Store(Error::NotAnInteger))?;
+    let by = options.by.map_or(Ok(1), integer)?;
+    let min = options.min.map_or(Ok(i64::MIN), integer)?;
+    let max = options.max.map_or(Ok(i64::MAX), integer)?;
+    if min > max {
+        return Err(Failure::text("ERR LBOUND is above UBOUND"));
+    }
+    let sum = i128::from(current) + i128::from(by);
+    let within = sum.clamp(i128::from(min), i128::from(max));
+    let new = i64::try_from(within).expect("it is within the bounds");
+    let added = i128::from(new) - i128::from(current);
+    Ok((within == sum || options.saturates, new.to_string(), added.to_string()))
+}
+
+fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
+    let bound = |word: Option<&[u8]>, other| {
+        word.map_or(Ok(other), |word| parse_float(word).ok_or(Failure::NotAFloat))
+    };
+    let (min, max) = (bound(options.min, f64::NEG_INFINITY)?, bound(options.max, f64::INFINITY)?);
+    if min > max {
+        return Err(Failure::text("ERR LBOUND is above UBOUND"));
+    }
+    let by = options.by.unwrap_or(b"1");
+    let sum = add_floats(current, by)?;
+    let number = parse_float(sum.as_bytes()).ok_or(Failure::NotAFloat)?;
+    let text = |word: Option<&[u8]>| super::text(word.unwrap_or_default());
+    let new = match number {
+        _ if number < min => text(options.min),
+        _ if number > max => text(options.max),
+        _ => return Ok((true, sum, super::text(by))),
+    };
+    let minus = match current.strip_prefix(b"-") {
+        Some(positive) => positive.to_vec(),
+        None => [b"-", current].concat(),
+    };
+    let added = add_floats(new.as_bytes(), &minus)?;
+    Ok((options.saturates, new, added))
+}
+
+/// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`: 1 if all were
+/// set, 0 if none.
+pub(super) fn set_all(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let count = integer(words[1]).ok().and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| *count > 0);
+    let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
+    let pairs = count.checked_mul(2).and_then(|len| words[2..].split_at_checked(len));
+    let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
+    let first = bench.key(pairs[0]);
+    let now = bench.of(first.token).now();
+    let (mut only_if, mut expires_at, mut keeps) = (None, None, false);
+    let mut rest = options.iter().copied();
+    while let Some(word) = rest.next() {
+        if is_word(word, "NX") || is_word(word, "XX") {
+            if only_if.replace(is_word(word, "XX")).is_some() {
+                return Err(Failure::Syntax);
+            }
+        } else if keeps || expires_at.is_some() {
+            return Err(Failure::Syntax);
+        } else if is_word(word, "KEEPTTL") {
+            keeps = true;
+        } else {
+            let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+            let amount = rest.next().ok_or(Failure::Syntax)?;
+            expires_at = Some(positive_time(unit, amount, now, "msetex")?);
+        }
+    }
+    let (mut may, mut memo) = (true, bench.take_memo());
+    // First all are looked at, then all are written.
+    bench.do_parts(&mut memo, 2 * count, |bench, _, at| {
+        let pair = &pairs[at % count * 2..][..2];
+        let key = bench.key(pair[0]);
+        let shard = bench.of(key.token);
+        if at < count {
+            shard.check_sizes(key, pair[1])?;
+            if let Some(must_be_there) = only_if {
+                may = shard.has(key)? == must_be_there;
+            }
+            return Ok(may);
+        }
+        let before =
+            if keeps { shard.look(key)?.and_then(|record| record.expires_at) } else { None };
+        match expires_at.or(before) {
+            Some(at) if at <= now => shard.remove(key)?,
+            at => shard.write(key, pair[1], at)?,
+        };
+        Ok(true)
+    })?;
+    reply.integer(i64::from(may));
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! `DUMP` and `RESTORE`: values in Redis' own format, to copy them between nodes.
+
+use gridkv_cluster::WallTime;
+
+use super::failure::Failure;
+use super::strings::{Unit, write_or_remove};
+use super::{KeyCall, integer, is_word};
+use crate::rdb::{NotRestored, dump as dumped, restore as restored};
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// `DUMP key`
+pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
+    match call.shard.read(call.key)? {
+        Some(record) => call.reply.bulk(&dumped(record.value)),
+        None => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
+pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
+    let (mut replaces, mut is_absolute) = (false, false);
+    let mut rest = call.arguments[4..].iter();
+    while let Some(word) = rest.next() {
+        if is_word(word, "REPLACE") {
+            replaces = true;
+        } else if is_word(word, "ABSTTL") {
+            is_absolute = true;
+        } else if is_word(word, "IDLETIME") || is_word(word, "FREQ") {
+            // The use of the key elsewhere does not count here.
+            integer(rest.next().ok_or(Failure::Syntax)?)?;
+        } else {
+            return Err(Failure::Syntax);
+        }
+    }
+    if !replaces && call.shard.uses(call.key)? {
+        return Err(Failure::text("BUSYKEY Target key name already exists."));
+    }
+    let expires_at = expiry(call.arguments[2], is_absolute, call.shard.now())?;
+    let bytes_max = call.shard.value_bytes_max();
+    let value = restored(call.arguments[3], bytes_max).map_err(|why| match why {
+        NotRestored::TooLong => {
+            Failure::text("ERR string exceeds maximum allowed size (max_value)")
+        }
+        NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
+        NotRestored::Malformed => Failure::text("ERR Bad data format"),
+        NotRestored::Other(name) => {
+            Failure::text(format!("ERR Bad data format: a {name}, and a value is a string here"))
+        }
+    })?;
+    write_or_remove(call, &value, expires_at)?;
+    call.reply.ok();
+    Ok(())
+}
+
+/// When a restored key expires; 0 means never.
+fn expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
+    let amount = integer(amount)?;
+    if amount < 0 {
+        return Err(Failure::text("ERR Invalid TTL value, must be >= 0"));
+    }
+    let unit = if is_absolute { Unit::MillisAt } else { Unit::Millis };
+    let instant =
+        || unit.instant(amount, now).ok_or_else(|| Failure::InvalidExpire("restore".to_owned()));
+    (amount > 0).then(instant).transpose()
+}

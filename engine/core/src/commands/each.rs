@@ -1,0 +1,46 @@
+//! Commands that do the same with each of their keys: DEL, UNLINK, EXISTS, TOUCH, MGET, MSET.
+
+use gridkv_cluster::Token;
+
+use super::Each;
+use super::failure::Failure;
+use crate::error::Error;
+use crate::reply_to::Part;
+use crate::resp::{Protocol, Reply};
+use crate::shard::{Key, Shard};
+
+/// Runs the command for one key, which is the first argument; for [`Each::Set`] the second is its
+/// value.
+pub(super) fn run(
+    each: Each,
+    shard: &mut Shard,
+    token: Token,
+    arguments: &[&[u8]],
+    out: &mut Vec<u8>,
+    protocol: Protocol,
+) -> Result<Part, Failure> {
+    let key = Key { bytes: arguments[0], token };
+    Ok(match each {
+        Each::Count(count) => Part::Count(count(shard, key)?),
+        Each::Values => {
+            let mut reply = Reply::new(out, protocol);
+            match shard.read(key)? {
+                Some(record) => reply.bulk(record.value),
+                None => reply.null(),
+            }
+            Part::Reply
+        }
+        Each::Set => {
+            shard.write(key, arguments[1], None)?;
+            Part::Reply
+        }
+    })
+}
+
+pub(super) fn exists(shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
+    shard.uses(key)
+}
+
+pub(super) fn delete(shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
+    shard.remove(key)
+}

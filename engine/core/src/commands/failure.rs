@@ -1,0 +1,120 @@
+//! The errors of commands, in the words that Redis' clients know.
+
+use std::fmt;
+
+use gridkv_cluster::replication::Why;
+
+use crate::error::Error;
+
+/// The reason why a command fails. Its text is the same as in Redis.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`Display` has the text of each")]
+pub enum Failure {
+    Syntax,
+    NotAnInteger,
+    NotAFloat,
+    NoSuchKey,
+    Arity(String),
+    InvalidExpire(String),
+    CoreStopped,
+    WrongPassword,
+    Store(Error),
+    /// A text with its code.
+    Text(String),
+}
+
+impl Failure {
+    /// An error whose text begins with its code, such as `ERR`.
+    pub fn text(text: impl Into<String>) -> Self {
+        Self::Text(text.into())
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax => f.write_str("ERR syntax error"),
+            Self::NotAnInteger | Self::Store(Error::NotAnInteger) => {
+                f.write_str("ERR value is not an integer or out of range")
+            }
+            Self::NotAFloat => f.write_str("ERR value is not a valid float"),
+            Self::NoSuchKey => f.write_str("ERR no such key"),
+            Self::Arity(name) => write!(f, "ERR wrong number of arguments for '{name}' command"),
+            Self::InvalidExpire(name) => write!(f, "ERR invalid expire time in '{name}' command"),
+            Self::WrongPassword => {
+                f.write_str("WRONGPASS invalid username-password pair or user is disabled.")
+            }
+            Self::CoreStopped | Self::Store(Error::CoreStopped { .. }) => {
+                f.write_str("ERR the core that owns the key has stopped")
+            }
+            Self::Store(Error::OutOfMemory { .. }) => {
+                f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
+            }
+            Self::Store(Error::Overflow) => {
+                f.write_str("ERR increment or decrement would overflow")
+            }
+            Self::Store(Error::ValueTooLarge { .. }) => {
+                f.write_str("ERR string exceeds maximum allowed size (max_value)")
+            }
+            Self::Store(Error::DiskFull) => {
+                write!(f, "DISKFULL {}", Error::DiskFull)
+            }
+            // With Redis' error code, so that its clients know it.
+            Self::Store(error @ Error::LogFailed) => write!(f, "MISCONF {error}"),
+            Self::Store(
+                error @ (Error::NotDurable
+                | Error::Partly(_)
+                | Error::Unknown { .. }
+                | Error::TopologyUnknown { .. }),
+            ) => write!(f, "UNKNOWN {error}"),
+            // The one code after which clients repeat a request by themselves.
+            Self::Store(error @ Error::NotApplied { why: Why::NoCluster }) => {
+                write!(f, "LOADING {error}")
+            }
+            Self::Store(error @ (Error::NotApplied { .. } | Error::TopologyRefused { .. })) => {
+                write!(f, "NOQUORUM {error}")
+            }
+            Self::Store(Error::Interrupted) => {
+                f.write_str("UNKNOWN the core stopped while the command was under way")
+            }
+            Self::Store(error) => write!(f, "ERR {error}"),
+            Self::Text(text) => f.write_str(text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gridkv_cluster::topology::Refusal;
+
+    use super::*;
+    use crate::error::Outcome;
+
+    #[test]
+    fn a_client_hears_unknown_of_what_may_have_been_done_and_of_nothing_else() {
+        let refusal = Refusal::NoMajority;
+        let errors = [
+            Error::TopologyRefused { refusal },
+            Error::TopologyUnknown { refusal },
+            Error::NotApplied { why: Why::NoCluster },
+            Error::Unknown { why: Why::NoCluster },
+            Error::NotDurable,
+            Error::Interrupted,
+            Error::DiskFull,
+            Error::LogFailed,
+            Error::Replicated,
+            Error::Closed,
+        ];
+        for error in errors {
+            let text = Failure::from(error.clone()).to_string();
+            let is_unknown = error.outcome() == Outcome::Unknown;
+            assert_eq!(text.starts_with("UNKNOWN "), is_unknown, "{text}");
+        }
+    }
+}

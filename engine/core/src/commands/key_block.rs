@@ -1,0 +1,141 @@
+//! A transaction on one key as a command on that key, so that its replicas can agree on it as one change.
+
+use std::time::Duration;
+
+use gridkv_cluster::{NodeId, Timestamp, Version};
+
+use super::failure::Failure;
+use super::scope::{Bench, Rights, run_request};
+use super::table::command_of;
+use super::{Command, KeyCall, Run, text};
+use crate::acl::User;
+use crate::error::Error;
+use crate::transaction::{Transaction, Watch};
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// The replicas of a key agree on a block as one change, which its core finds out in one step.
+const KEY_BLOCK_MAX: Duration = Duration::from_millis(50);
+
+/// Comes before the user whose rights the scripts of a block have.
+const RIGHTS: &[u8] = b"rights";
+
+/// Encodes a block on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
+/// then each request after the number of its words; or 0 and its reply, if that is known.
+pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
+    let version = match block.watches.first() {
+        None => "any".to_owned(),
+        Some(Watch { version: None, .. }) => "none".to_owned(),
+        Some(Watch { version: Some(Version { timestamp, node }), .. }) => {
+            format!("{}.{}", timestamp.0, node.0)
+        }
+    };
+    let kind = if block.is_multi() { "multi" } else { "one" };
+    let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
+    let mut words: Vec<Vec<u8>> = first.into();
+    words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
+    if block.has_scripts() && !user.is_free() {
+        // A node that does not know this word refuses the block.
+        words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
+    }
+    for index in 0..block.request_count() {
+        if let Some(reply) = block.reply(index) {
+            words.extend([b"0".to_vec(), reply.to_vec()]);
+            continue;
+        }
+        let request = block.words(index);
+        words.push(request.len().to_string().into_bytes());
+        words.extend(request.iter().map(|word| word.to_vec()));
+    }
+    words
+}
+
+/// Parses the required version of a key: any, none, or a given one.
+fn parse_watched(word: &[u8]) -> Result<Option<Option<Version>>> {
+    let text = std::str::from_utf8(word).map_err(|_| Failure::Syntax)?;
+    match text {
+        "any" => return Ok(None),
+        "none" => return Ok(Some(None)),
+        _ => {}
+    }
+    let (timestamp, node) = text.split_once('.').ok_or(Failure::Syntax)?;
+    let timestamp = timestamp.parse().map_err(|_| Failure::Syntax)?;
+    let node = node.parse().map_err(|_| Failure::Syntax)?;
+    Ok(Some(Some(Version { timestamp: Timestamp(timestamp), node: NodeId(node) })))
+}
+
+/// Takes the user off the front of a block's requests, if it is there.
+fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
+    let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
+    let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
+    let user = User::with_rights(&text(name), rules);
+    *words = rest;
+    user.map(Some).map_err(|_| Failure::Syntax)
+}
+
+/// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key.
+pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
+    if !call.shard.is_staged() {
+        return Err(Failure::text("ERR this is asked by nodes of a cluster"));
+    }
+    if let Some(expected) = parse_watched(call.arguments[3])?
+        && call.shard.version_of(call.key)? != expected
+    {
+        call.reply.null_array();
+        return Ok(());
+    }
+    let mut words = &call.arguments[5..];
+    let user = take_user(&mut words)?;
+    let requests = parse_requests(call.key.bytes, words)?;
+    let protocol = call.reply.protocol();
+    if call.arguments[4] == b"multi" {
+        call.reply.array(requests.len());
+    }
+    let bench = &mut Bench::shard(call.shard)
+        .with_rights_of(user.as_ref().map(|user| -> &dyn Rights { user }));
+    let deadline = bench.effort().clock().monotonic() + KEY_BLOCK_MAX;
+    for request in requests {
+        if bench.effort().clock().monotonic() > deadline {
+            let text =
+                "ERR in a cluster a block on one key takes at most 50 ms: nothing of it was done";
+            return Err(Failure::text(text));
+        }
+        match request {
+            BlockRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
+            BlockRequest::Run(command, words) => {
+                run_request(command, words, bench, protocol, call.reply.buffer())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+enum BlockRequest<'w> {
+    Replied(&'w [u8]),
+    Run(&'static Command, &'w [&'w [u8]]),
+}
+
+/// Parses the requests of a block, which must all use `key`.
+fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<BlockRequest<'w>>> {
+    let mut requests = Vec::new();
+    while let Some((count, rest)) = words.split_first() {
+        let count = usize::try_from(super::integer(count)?).map_err(|_| Failure::Syntax)?;
+        let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
+        words = rest;
+        if count == 0 {
+            requests.push(BlockRequest::Replied(request[0]));
+            continue;
+        }
+        let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
+        let can_run = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Joint(..));
+        let is_block = command.name == "gridkv|block";
+        if !can_run || is_block || !command.takes(request.len()) {
+            return Err(Failure::Syntax);
+        }
+        if command.keys_of(request).iter().any(|it| *it != key) {
+            return Err(Failure::Store(Error::WrongShard));
+        }
+        requests.push(BlockRequest::Run(command, request));
+    }
+    Ok(requests)
+}

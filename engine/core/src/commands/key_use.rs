@@ -1,0 +1,155 @@
+//! What commands do with their keys, by the names of Redis' key specifications.
+//!
+//! Rights of users, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all ask here.
+
+use super::{Command, Keys};
+use crate::replies::Gather;
+
+/// What a command does with a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyUse {
+    /// Redis' flags: `RO`, `RW`, `OW` or `RM`, then the details.
+    pub flags: &'static [&'static str],
+    /// Whether a client can learn something of the value.
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+}
+
+impl KeyUse {
+    const fn new(flags: &'static [&'static str], reads: bool, writes: bool) -> Self {
+        Self { flags, reads, writes }
+    }
+}
+
+/// Asks for the presence or the properties of a key, for which any right on the key suffices.
+const ASK: KeyUse = KeyUse::new(&["RO"], false, false);
+const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
+/// Replaces the value.
+const SET: KeyUse = KeyUse::new(&["OW", "update"], false, true);
+/// Sets the value if there is none.
+const ADD: KeyUse = KeyUse::new(&["OW", "insert"], false, true);
+const APPEND: KeyUse = KeyUse::new(&["RW", "insert"], false, true);
+/// Changes the record without showing its value.
+const CHANGE: KeyUse = KeyUse::new(&["RW", "update"], false, true);
+/// Changes the value, and shows it.
+const UPDATE: KeyUse = KeyUse::new(&["RW", "access", "update"], true, true);
+const DELETE: KeyUse = KeyUse::new(&["RM", "delete"], false, true);
+/// Shows the value, and removes it.
+const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
+
+/// The uses of a command's first keys, in order; the last one holds for all further keys.
+pub(crate) type InOrder = &'static [KeyUse];
+
+pub(crate) const ASKS: InOrder = &[ASK];
+pub(crate) const READS: InOrder = &[READ];
+pub(crate) const SETS: InOrder = &[SET];
+pub(crate) const ADDS: InOrder = &[ADD];
+pub(crate) const APPENDS: InOrder = &[APPEND];
+pub(crate) const CHANGES: InOrder = &[CHANGE];
+pub(crate) const UPDATES: InOrder = &[UPDATE];
+pub(crate) const DELETES: InOrder = &[DELETE];
+pub(crate) const TAKES: InOrder = &[TAKE];
+pub(crate) const COPIES: InOrder = &[READ, SET];
+pub(crate) const COMBINES: InOrder = &[SET, READ];
+pub(crate) const RENAMES: InOrder = &[TAKE, SET];
+pub(crate) const RENAMES_NEW: InOrder = &[TAKE, ADD];
+
+/// Finds out from the words of a request what it does with its key.
+pub(crate) type ByWords = fn(&[&[u8]]) -> InOrder;
+
+/// What a command does with its keys.
+#[derive(Clone, Copy)]
+pub struct Uses {
+    /// The most that it may do.
+    pub(crate) most: InOrder,
+    /// For commands with one key, if the words decide.
+    pub by_words: Option<ByWords>,
+}
+
+/// A series of keys of which a command makes the same use.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeySeries {
+    /// The use of each key in it.
+    pub key_use: KeyUse,
+    /// The position of the first key; the command's name has 0.
+    pub first: usize,
+    /// The last key, counted from the first one; negative numbers count from the end of the request.
+    pub last: isize,
+}
+
+impl Command {
+    /// The keys among the words of a request, each with the use that the request makes of it.
+    pub fn uses_of<'w>(
+        &self,
+        words: &[&'w [u8]],
+    ) -> impl Iterator<Item = (&'w [u8], KeyUse)> + use<'w> {
+        let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
+        let keys = self.keys_of(words).into_iter().enumerate();
+        keys.map(move |(at, key)| (key, uses[at.min(uses.len() - 1)]))
+    }
+
+    /// How its reply comes, if that is the answer of one core.
+    pub fn gather_of(&self, words: &[&[u8]]) -> Gather {
+        let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
+        if uses.iter().any(|it| it.reads) { Gather::Value } else { Gather::One }
+    }
+
+    /// The series of its keys, for clients that look for keys by themselves.
+    pub fn key_series(&self) -> Vec<KeySeries> {
+        let Keys { first, last, step } = self.keys;
+        let uses = self.uses.most;
+        let series = |(at, key_use): (usize, &KeyUse)| {
+            let is_last = at + 1 == uses.len();
+            let begin = first + at * step;
+            // A position from the start of the request becomes one from the first key.
+            let distance = usize::try_from(last).map_or(last, |last| {
+                isize::try_from(last.saturating_sub(begin)).expect("positions are small")
+            });
+            KeySeries { key_use: *key_use, first: begin, last: if is_last { distance } else { 0 } }
+        };
+        uses.iter().enumerate().map(series).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Flag;
+    use super::super::table::{all, command_of};
+
+    fn uses(request: &str) -> Vec<String> {
+        let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+        let command = command_of(words[0], || words.get(1).copied()).unwrap();
+        let shown = |(key, it): (&[u8], super::KeyUse)| {
+            format!("{} {}", String::from_utf8_lossy(key), it.flags.join(" "))
+        };
+        command.uses_of(&words).map(shown).collect()
+    }
+
+    #[test]
+    fn key_uses_follow_order_and_words() {
+        for (request, expected) in [
+            ("COPY a b", &["a RO access", "b OW update"][..]),
+            ("BITOP AND a b c", &["a OW update", "b RO access", "c RO access"]),
+            ("MSET a 1 b 2", &["a OW update", "b OW update"]),
+            ("SET a get", &["a OW update"]),
+            ("SET a 1 EX 9 get", &["a RW access update"]),
+            ("SET a 1 IFEQ 2", &["a RW access update"]),
+            ("BITFIELD a GET u8 0 GET u8 8", &["a RO access"]),
+            ("BITFIELD a OVERFLOW SAT GET u8 0 SET u8 0 1", &["a RW access update"]),
+            ("BITFIELD a GET u8", &["a RW access update"]),
+            ("EVAL x 1 a b", &["a RW access update"]),
+        ] {
+            assert_eq!(uses(request), expected, "{request}");
+        }
+    }
+
+    #[test]
+    fn table_gives_each_key_a_use() {
+        for command in all() {
+            let uses = command.uses.most;
+            assert_eq!(command.keys.first > 0, !uses.is_empty(), "{}", command.name);
+            let writes = uses.iter().any(|it| it.writes);
+            assert!(!writes || command.has(Flag::Write), "{}", command.name);
+        }
+    }
+}

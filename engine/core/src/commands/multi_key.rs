@@ -1,0 +1,138 @@
+//! Commands whose keys belong together, and change as one: RENAME, RENAMENX, COPY, MSETNX.
+
+use super::failure::Failure;
+use super::scope::Bench;
+use super::{integer, is_word};
+use crate::resp::Reply;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// The result of a move or copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Moved {
+    /// The target has the value.
+    Done,
+    /// The source has no value.
+    NoSource,
+    /// The target has a value, which may not be replaced.
+    TargetExists,
+}
+
+/// The options of a move or copy.
+#[derive(Clone, Copy)]
+pub struct Move {
+    /// False for a copy.
+    pub removes_source: bool,
+    /// Whether a value of the target may be overwritten.
+    pub replaces_target: bool,
+}
+
+/// `RENAME`
+pub const RENAME: Move = Move { removes_source: true, replaces_target: true };
+
+/// `RENAMENX`
+pub const RENAME_IF_ABSENT: Move = Move { removes_source: true, replaces_target: false };
+
+/// `RENAME key newkey`
+pub(super) fn rename(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    reply_renamed(move_key(bench, (words[1], words[2]), RENAME)?, reply)
+}
+
+/// Writes the reply of `RENAME`.
+pub fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
+    if moved == Moved::NoSource {
+        return Err(Failure::NoSuchKey);
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// `RENAMENX key newkey`
+pub(super) fn rename_if_absent(
+    bench: &mut Bench<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    reply_renamed_if_absent(move_key(bench, (words[1], words[2]), RENAME_IF_ABSENT)?, reply)
+}
+
+/// Writes the reply of `RENAMENX`.
+pub fn reply_renamed_if_absent(moved: Moved, reply: &mut Reply<'_>) -> Result {
+    if moved == Moved::NoSource {
+        return Err(Failure::NoSuchKey);
+    }
+    reply.integer(i64::from(moved == Moved::Done));
+    Ok(())
+}
+
+/// `COPY source destination [DB 0] [REPLACE]`
+pub(super) fn copy(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let moved = move_key(bench, (words[1], words[2]), parse_copy(words)?)?;
+    reply.integer(i64::from(moved == Moved::Done));
+    Ok(())
+}
+
+/// The options in the words of `COPY`.
+pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
+    let mut how = Move { removes_source: false, replaces_target: false };
+    let mut rest = words[3..].iter();
+    while let Some(word) = rest.next() {
+        if is_word(word, "REPLACE") {
+            how.replaces_target = true;
+        } else if is_word(word, "DB") {
+            if integer(rest.next().ok_or(Failure::Syntax)?)? != 0 {
+                return Err(Failure::text("ERR DB index is out of range"));
+            }
+        } else {
+            return Err(Failure::Syntax);
+        }
+    }
+    if words[1] == words[2] {
+        return Err(Failure::text("ERR source and destination objects are the same"));
+    }
+    Ok(how)
+}
+
+fn move_key(bench: &mut Bench<'_>, (source, target): (&[u8], &[u8]), how: Move) -> Result<Moved> {
+    let (from, to) = (bench.key(source), bench.key(target));
+    let Some(record) = bench.of(from.token).read(from)? else { return Ok(Moved::NoSource) };
+    let (value, expires_at) = (record.value.to_vec(), record.expires_at);
+    if !how.replaces_target && bench.of(to.token).has(to)? {
+        return Ok(Moved::TargetExists);
+    }
+    if source != target {
+        bench.of(to.token).write(to, &value, expires_at)?;
+        if how.removes_source {
+            bench.of(from.token).remove(from)?;
+        }
+    }
+    Ok(Moved::Done)
+}
+
+/// `MSETNX key value [key value ...]`
+pub(super) fn set_all_if_absent(
+    bench: &mut Bench<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    if words.len().is_multiple_of(2) {
+        return Err(Failure::Arity("msetnx".to_owned()));
+    }
+    let (pair_count, mut are_free) = (words.len() / 2, true);
+    let mut memo = bench.take_memo();
+    // First all are looked at, then all are written.
+    bench.do_parts(&mut memo, 2 * pair_count, |bench, _, at| {
+        let pair = &words[1 + at % pair_count * 2..][..2];
+        let key = bench.key(pair[0]);
+        let shard = bench.of(key.token);
+        if at < pair_count {
+            shard.check_sizes(key, pair[1])?;
+            are_free = !shard.has(key)?;
+        } else {
+            shard.write(key, pair[1], None)?;
+        }
+        Ok(are_free)
+    })?;
+    reply.integer(i64::from(are_free));
+    Ok(())
+}

@@ -1,0 +1,305 @@
+//! The records that a transaction or a script may use, and the running of one request on them.
+
+use std::time::Duration;
+
+use gridkv_cluster::Token;
+use smallvec::SmallVec;
+
+use super::bits::Combined;
+use super::failure::Failure;
+use super::{Command, Each, Flag, Run, text};
+use crate::account::Effort;
+use crate::error::Error;
+use crate::reply_to::Part;
+use crate::resp::{Protocol, Reply};
+use crate::shard::dry_run::Saved;
+use crate::shard::{Key, Shard};
+use crate::shards::Shards;
+
+/// Length of replies in bytes beyond which a block, or a script's request, reads no further values. A few words can name
+/// a long value many times.
+const REPLY_BYTES_MAX: usize = 256 << 20;
+
+const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
+
+/// About the time that one key of a request over many takes.
+pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
+
+/// The rights of the user for whom a script runs.
+pub trait Rights: std::fmt::Debug + Send + Sync {
+    /// The reason why the user may not send a request, if there is one.
+    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
+}
+
+/// The shards on which a block runs.
+enum Place<'s> {
+    /// All of its keys belong to one core.
+    Core(&'s mut Shards),
+    /// This shard keeps the records of the keys aside, whichever shard owns them.
+    Shard(&'s mut Shard),
+}
+
+/// The place where a block runs, and what the script that is running may do.
+pub struct Bench<'s> {
+    place: Place<'s>,
+    /// `None` for all rights.
+    rights: Option<&'s dyn Rights>,
+    /// The command that has begun the present script.
+    script: Option<&'static Command>,
+    /// Whether a request may stop in the middle, to go on in a later step.
+    pub(crate) may_pause: bool,
+    pub(crate) memo: Memo,
+}
+
+/// What a request over many keys keeps from one step to the next.
+#[derive(Debug, Default)]
+pub(crate) struct Memo {
+    /// How many parts are done.
+    pub(crate) done_count: usize,
+    counted: i64,
+    /// The start of its reply.
+    reply_at: usize,
+    /// Values that were combined.
+    pub(crate) combined: Combined,
+}
+
+impl<'s> Bench<'s> {
+    /// For keys that all belong to one core.
+    pub(crate) fn core(shards: &'s mut Shards) -> Self {
+        Self::at(Place::Core(shards))
+    }
+
+    /// For a shard that keeps the records of the keys aside, whichever shard owns them.
+    pub(crate) fn shard(shard: &'s mut Shard) -> Self {
+        Self::at(Place::Shard(shard))
+    }
+
+    fn at(place: Place<'s>) -> Self {
+        Self { place, rights: None, script: None, may_pause: false, memo: Memo::default() }
+    }
+
+    /// Gives scripts the rights of a user.
+    pub(crate) fn with_rights_of(mut self, rights: Option<&'s dyn Rights>) -> Self {
+        self.rights = rights;
+        self
+    }
+
+    /// The error if the replies so far leave no room for another value.
+    fn overflow(&self, reply_bytes: usize) -> Option<Failure> {
+        let (max, who) = match self.script {
+            Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
+            None => (REPLY_BYTES_MAX, "a transaction"),
+        };
+        let text = || Failure::text(format!("ERR the reply to {who} has at most {max} bytes"));
+        (reply_bytes > max).then(text)
+    }
+
+    /// The error if the present script may not send a request.
+    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<Failure> {
+        if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
+            let text = "ERR Write commands are not allowed from read-only scripts.";
+            return Some(Failure::text(text));
+        }
+        let reason = self.rights?.refusal(command, words)?;
+        Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
+    }
+
+    /// Runs `work`. If it fails, its writes are dropped.
+    pub(crate) fn whole<T, E>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let saved: SmallVec<[Saved; 2]> = match &mut self.place {
+            Place::Core(shards) => shards.iter_mut().map(Shard::save_aside).collect(),
+            Place::Shard(shard) => smallvec::smallvec![shard.save_aside()],
+        };
+        let result = work(self);
+        let end = |(shard, saved): (&mut Shard, Saved)| shard.end_saved(saved, result.is_ok());
+        match &mut self.place {
+            Place::Core(shards) => shards.iter_mut().zip(saved).for_each(end),
+            Place::Shard(shard) => saved.into_iter().for_each(|saved| end((&mut **shard, saved))),
+        }
+        result
+    }
+
+    /// Whether the turn has taken enough work, and the rest of the block can wait for a later one.
+    pub(crate) fn must_pause(&self) -> bool {
+        self.may_pause && self.script.is_none() && self.effort().is_spent()
+    }
+
+    pub(crate) fn effort(&self) -> &Effort {
+        match &self.place {
+            Place::Core(shards) => shards.effort(),
+            Place::Shard(shard) => shard.effort(),
+        }
+    }
+
+    /// Takes what the present request has kept from its last step. Scripts run in one step.
+    pub(crate) fn take_memo(&mut self) -> Memo {
+        if self.script.is_some() { Memo::default() } else { std::mem::take(&mut self.memo) }
+    }
+
+    /// Keeps what [`Bench::take_memo`] returns in the next step.
+    pub(crate) fn keep_memo(&mut self, memo: Memo) {
+        if self.script.is_none() {
+            self.memo = memo;
+        }
+    }
+
+    /// Does the parts of a request from where it has stopped in its last step, up to `count`. It stops early when
+    /// `part` returns false.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `part`. After [`Error::Busy`] the request is run again, and goes on where it was.
+    pub(crate) fn do_parts(
+        &mut self,
+        memo: &mut Memo,
+        count: usize,
+        mut part: impl FnMut(&mut Self, &mut Memo, usize) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        let first = memo.done_count;
+        while memo.done_count < count {
+            let must_pause = memo.done_count > first && self.must_pause();
+            let done = match must_pause {
+                true => Err(Failure::Store(Error::Busy)),
+                false => part(self, memo, memo.done_count),
+            };
+            self.effort().add_time(PART_TIME);
+            match done {
+                Ok(true) => memo.done_count += 1,
+                Ok(false) => return Ok(()),
+                Err(failure) => {
+                    if failure == Failure::Store(Error::Busy) {
+                        self.keep_memo(std::mem::take(memo));
+                    }
+                    return Err(failure);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn of(&mut self, token: Token) -> &mut Shard {
+        match &mut self.place {
+            Place::Core(shards) => shards.of(token),
+            Place::Shard(shard) => shard,
+        }
+    }
+
+    pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
+        match &self.place {
+            Place::Core(shards) => Key::new(shards.token_key(), bytes),
+            Place::Shard(shard) => shard.key(bytes),
+        }
+    }
+}
+
+/// Runs one request of a block, and appends its reply, which may be an error, to `out`.
+///
+/// # Errors
+///
+/// [`Error::Busy`] if the block has to be run again.
+pub(crate) fn run_request(
+    command: &'static Command,
+    words: &[&[u8]],
+    bench: &mut Bench<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    let before = out.len();
+    if let Some(refusal) = bench.refusal(command, words).or_else(|| bench.overflow(before)) {
+        Reply::new(out, protocol).error(refusal);
+        return Ok(());
+    }
+    match command.run {
+        Run::Key(_) => {
+            let token = bench.key(words[command.keys.first]).token;
+            run_part(command, (bench, token), words, protocol, out)?;
+        }
+        Run::Each(each) => return run_each(command, each, words, bench, protocol, out),
+        Run::Joint(run) => {
+            let outer = bench.script;
+            bench.script = if command.is_script() { Some(command) } else { outer };
+            let result = run(bench, words, &mut Reply::new(out, protocol));
+            bench.script = outer;
+            if let Err(failure) = result {
+                out.truncate(before);
+                if failure == Failure::Store(Error::Busy) {
+                    return Err(Error::Busy);
+                }
+                Reply::new(out, protocol).error(failure);
+            }
+        }
+        _ => unreachable!("these do not run as one with others"),
+    }
+    Ok(())
+}
+
+/// Runs the part of a request for one key.
+fn run_part(
+    command: &Command,
+    (bench, token): (&mut Bench<'_>, Token),
+    words: &[&[u8]],
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<Part, Error> {
+    let before = out.len();
+    let part = command.run_part(bench.of(token), token, words, out, protocol);
+    if part == Part::Wait {
+        return Err(Error::Busy);
+    }
+    if part == Part::Failed {
+        let failure = text(&out[before..]);
+        out.truncate(before);
+        Reply::new(out, protocol).error(failure);
+    }
+    Ok(part)
+}
+
+fn run_each(
+    command: &'static Command,
+    each: Each,
+    words: &[&[u8]],
+    bench: &mut Bench<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    if matches!(each, Each::Set) && words.len().is_multiple_of(2) {
+        Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
+        return Ok(());
+    }
+    let step = command.keys.step;
+    let (key_count, mut memo) = ((words.len() - 1) / step, bench.take_memo());
+    if memo.done_count == 0 {
+        memo.reply_at = out.len();
+        if matches!(each, Each::Values) {
+            Reply::new(out, protocol).array(key_count);
+        }
+    }
+    let done = bench.do_parts(&mut memo, key_count, |bench, memo, at| {
+        if let Some(overflow) = bench.overflow(out.len()) {
+            out.truncate(memo.reply_at);
+            return Err(overflow);
+        }
+        let words = &words[1 + at * step..][..step];
+        let token = bench.key(words[0]).token;
+        match run_part(command, (bench, token), words, protocol, out)? {
+            Part::Count(counts) => memo.counted += i64::from(counts),
+            // One of several keys has failed: the others are tried in the next request, or not at
+            // all.
+            Part::Failed if !matches!(each, Each::Values) => return Ok(false),
+            _ => {}
+        }
+        Ok(true)
+    });
+    match (done, each) {
+        (Err(Failure::Store(Error::Busy)), _) => return Err(Error::Busy),
+        (Err(failure), _) => Reply::new(out, protocol).error(failure),
+        (Ok(()), _) if memo.done_count < key_count => {}
+        (Ok(()), Each::Count(_)) => Reply::new(out, protocol).integer(memo.counted),
+        (Ok(()), Each::Set) => Reply::new(out, protocol).ok(),
+        (Ok(()), Each::Values) => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,456 @@
+//! Commands on the value of one key, such as GET and SET.
+
+use std::time::Duration;
+
+use gridkv_cluster::WallTime;
+use rust_decimal::Decimal;
+
+use super::conditional::OnlyIf;
+use super::failure::Failure;
+use super::key_use::{InOrder, SETS, UPDATES};
+use super::{KeyCall, integer, is_word};
+use crate::error::Error;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// `GET key`
+pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
+    match call.shard.read(call.key)? {
+        Some(record) => call.reply.bulk(record.value),
+        None => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// The arguments of `SET` after key and value.
+#[derive(Default)]
+struct SetArguments<'a> {
+    only_if: Option<OnlyIf<'a>>,
+    wants_old: bool,
+    expiry: SetExpiry,
+}
+
+impl SetArguments<'_> {
+    /// Whether the key's record is needed, rather than only whether it has a value.
+    fn needs_record(&self) -> bool {
+        self.wants_old
+            || self.expiry == SetExpiry::Keep
+            || self.only_if.is_some_and(|only_if| !only_if.is_about_presence())
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum SetExpiry {
+    #[default]
+    Never,
+    Keep,
+    At(WallTime),
+}
+
+/// The unit of a time in a command, and whether it counts from now or from 1970.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unit {
+    Seconds,
+    Millis,
+    SecondsAt,
+    MillisAt,
+}
+
+impl Unit {
+    pub(super) fn of_option(word: &[u8]) -> Option<Self> {
+        let units = [
+            ("EX", Self::Seconds),
+            ("PX", Self::Millis),
+            ("EXAT", Self::SecondsAt),
+            ("PXAT", Self::MillisAt),
+        ];
+        units.into_iter().find(|(name, _)| is_word(word, name)).map(|(_, unit)| unit)
+    }
+
+    /// The time that `amount` stands for, which may lie before `now`; `None` when it cannot be
+    /// represented.
+    pub(super) fn instant(self, amount: i64, now: WallTime) -> Option<WallTime> {
+        let millis = match self {
+            Self::Seconds | Self::SecondsAt => amount.checked_mul(1_000)?,
+            Self::Millis | Self::MillisAt => amount,
+        };
+        let now = i64::try_from(now.as_millis()).ok()?;
+        let at = match self {
+            Self::Seconds | Self::Millis => now.checked_add(millis)?,
+            Self::SecondsAt | Self::MillisAt => millis,
+        };
+        let at = u64::try_from(at.max(0)).ok()?;
+        // A time beyond the largest is replaced by it: clients write "for ever" so.
+        Some(WallTime::from_millis(at.min(WallTime::MAX.as_millis())))
+    }
+}
+
+/// Parses the time of an option, which must be positive.
+pub(super) fn positive_time(
+    unit: Unit,
+    amount: &[u8],
+    now: WallTime,
+    name: &str,
+) -> Result<WallTime> {
+    let amount = integer(amount)?;
+    let instant = if amount > 0 { unit.instant(amount, now) } else { None };
+    instant.ok_or_else(|| Failure::InvalidExpire(name.to_owned()))
+}
+
+fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'a>> {
+    let mut parsed = SetArguments::default();
+    let mut rest = arguments.iter().copied();
+    while let Some(word) = rest.next() {
+        let only_if = OnlyIf::parse(word, &mut rest)?;
+        if only_if.is_some() {
+            if parsed.only_if.is_some() {
+                return Err(Failure::Syntax);
+            }
+            parsed.only_if = only_if;
+        } else if is_word(word, "GET") {
+            parsed.wants_old = true;
+        } else {
+            if parsed.expiry != SetExpiry::Never {
+                return Err(Failure::Syntax);
+            }
+            parsed.expiry = if is_word(word, "KEEPTTL") {
+                SetExpiry::Keep
+            } else {
+                let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+                let amount = rest.next().ok_or(Failure::Syntax)?;
+                SetExpiry::At(positive_time(unit, amount, now, "set")?)
+            };
+        }
+    }
+    Ok(parsed)
+}
+
+/// What a `SET` does with its key: with `GET` or a condition on the value it shows something of it.
+pub(super) fn set_use(words: &[&[u8]]) -> InOrder {
+    let shows = |word: &&[u8]| {
+        ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(word, name))
+    };
+    if words.iter().skip(3).any(shows) { UPDATES } else { SETS }
+}
+
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
+    let value = call.arguments[2];
+    if call.arguments.len() == 3 {
+        call.shard.write(call.key, value, None)?;
+        call.reply.ok();
+        return Ok(());
+    }
+    let options = parse_set(&call.arguments[3..], call.shard.now())?;
+    let mut expires_at = match options.expiry {
+        SetExpiry::Never | SetExpiry::Keep => None,
+        SetExpiry::At(instant) => Some(instant),
+    };
+    let holds = if options.needs_record() {
+        let current = call.shard.read(call.key)?;
+        if options.expiry == SetExpiry::Keep {
+            expires_at = current.and_then(|record| record.expires_at);
+        }
+        if options.wants_old {
+            match current {
+                Some(record) => call.reply.bulk(record.value),
+                None => call.reply.null(),
+            }
+        }
+        options.only_if.is_none_or(|only_if| only_if.holds(current.map(|record| record.value)))
+    } else {
+        match options.only_if {
+            Some(only_if) => call.shard.uses(call.key)? == matches!(only_if, OnlyIf::Present),
+            None => true,
+        }
+    };
+    if holds {
+        write_or_remove(call, value, expires_at)?;
+    }
+    match (options.wants_old, holds) {
+        (true, _) => {}
+        (false, true) => call.reply.ok(),
+        (false, false) => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// Writes a value, or deletes the key if its expiry has passed already.
+pub(super) fn write_or_remove(
+    call: &mut KeyCall<'_, '_>,
+    value: &[u8],
+    expires_at: Option<WallTime>,
+) -> Result {
+    if expires_at.is_some_and(|instant| instant <= call.shard.now()) {
+        call.shard.remove(call.key)?;
+    } else {
+        call.shard.write(call.key, value, expires_at)?;
+    }
+    Ok(())
+}
+
+/// `SETNX key value`
+pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
+    let is_absent = !call.shard.uses(call.key)?;
+    if is_absent {
+        call.shard.write(call.key, call.arguments[2], None)?;
+    }
+    call.reply.integer(i64::from(is_absent));
+    Ok(())
+}
+
+/// `SETEX key seconds value`
+pub(super) fn set_seconds(call: &mut KeyCall<'_, '_>) -> Result {
+    set_for(call, Unit::Seconds, "setex")
+}
+
+/// `PSETEX key milliseconds value`
+pub(super) fn set_millis(call: &mut KeyCall<'_, '_>) -> Result {
+    set_for(call, Unit::Millis, "psetex")
+}
+
+fn set_for(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
+    let instant = positive_time(unit, call.arguments[2], call.shard.now(), name)?;
+    call.shard.write(call.key, call.arguments[3], Some(instant))?;
+    call.reply.ok();
+    Ok(())
+}
+
+/// `GETSET key value`
+pub(super) fn get_set(call: &mut KeyCall<'_, '_>) -> Result {
+    get(call)?;
+    call.shard.write(call.key, call.arguments[2], None)?;
+    Ok(())
+}
+
+/// `GETDEL key`
+pub(super) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
+    get(call)?;
+    call.shard.remove(call.key)?;
+    Ok(())
+}
+
+/// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
+pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
+    let now = call.shard.now();
+    let expires_at = match call.arguments[2..] {
+        [] => None,
+        [word] if is_word(word, "PERSIST") => Some(None),
+        [word, amount] => {
+            let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+            Some(Some(positive_time(unit, amount, now, "getex")?))
+        }
+        _ => return Err(Failure::Syntax),
+    };
+    get(call)?;
+    let Some(expires_at) = expires_at else { return Ok(()) };
+    // PERSIST of a key without an expiry is no write, which would abort those who watch it.
+    if expires_at.is_some() || call.shard.look(call.key)?.is_some_and(|it| it.expires_at.is_some())
+    {
+        call.shard.set_expiry(call.key, expires_at)?;
+    }
+    Ok(())
+}
+
+/// `APPEND key value`
+pub(super) fn append(call: &mut KeyCall<'_, '_>) -> Result {
+    let len = call.shard.extend(call.key, call.arguments[2])?;
+    call.reply.integer(len_integer(len));
+    Ok(())
+}
+
+/// `STRLEN key`
+pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
+    let len = call.shard.read(call.key)?.map_or(0, |record| record.value.len());
+    call.reply.integer(len_integer(len));
+    Ok(())
+}
+
+/// `GETRANGE key start end`: both ends are inclusive; negative ones count from the end.
+pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
+    let (start, end) = (integer(call.arguments[2])?, integer(call.arguments[3])?);
+    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    call.reply.bulk(slice(value, start, end));
+    Ok(())
+}
+
+fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
+    let len = len_integer(value.len());
+    if start < 0 && end < 0 && start > end {
+        return &[];
+    }
+    let from_start = |index: i64| if index < 0 { (len + index).max(0) } else { index };
+    // A position before the first byte means the first, one after the last byte the last.
+    let (start, end) = (from_start(start), from_start(end).min(len - 1));
+    if start > end {
+        return &[];
+    }
+    let index = |at: i64| usize::try_from(at).expect("between zero and the length");
+    &value[index(start)..=index(end)]
+}
+
+/// `SETRANGE key offset value`
+pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
+    let offset = integer(call.arguments[2])?;
+    let patch = call.arguments[3];
+    let Ok(offset) = usize::try_from(offset) else {
+        return Err(Failure::text("ERR offset is out of range"));
+    };
+    let bytes_max = call.shard.value_bytes_max();
+    let len = call.shard.rewrite(call.key, |value, _| {
+        if patch.is_empty() {
+            return Ok((false, value.len()));
+        }
+        let end = offset.saturating_add(patch.len());
+        check_len(end, bytes_max)?;
+        if value.len() < end {
+            value.resize(end, 0);
+        }
+        value[offset..end].copy_from_slice(patch);
+        Ok::<_, Failure>((true, value.len()))
+    })?;
+    call.reply.integer(len_integer(len));
+    Ok(())
+}
+
+/// `INCR key`
+pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
+    add(call, 1)
+}
+
+/// `DECR key`
+pub(super) fn decrement(call: &mut KeyCall<'_, '_>) -> Result {
+    add(call, -1)
+}
+
+/// `INCRBY key increment`
+pub(super) fn increment_by(call: &mut KeyCall<'_, '_>) -> Result {
+    let delta = integer(call.arguments[2])?;
+    add(call, delta)
+}
+
+/// `DECRBY key decrement`
+pub(super) fn decrement_by(call: &mut KeyCall<'_, '_>) -> Result {
+    let delta = integer(call.arguments[2])?;
+    let delta = delta.checked_neg().ok_or_else(|| Failure::text("ERR decrement would overflow"))?;
+    add(call, delta)
+}
+
+fn add(call: &mut KeyCall<'_, '_>, delta: i64) -> Result {
+    let sum = call.shard.add(call.key, delta)?;
+    call.reply.integer(sum);
+    Ok(())
+}
+
+const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
+
+/// `INCRBYFLOAT key increment`
+pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
+    let delta = call.arguments[2];
+    if parse_float(delta).is_none() {
+        let text = std::str::from_utf8(delta).unwrap_or_default();
+        let is_infinite = text.parse::<f64>().is_ok_and(f64::is_infinite);
+        return Err(if is_infinite { Failure::text(NOT_FINITE) } else { Failure::NotAFloat });
+    }
+    let sum = call.shard.rewrite(call.key, |value, found| {
+        let current: &[u8] = if found { value } else { b"0" };
+        let sum = add_floats(current, delta)?;
+        value.clear();
+        value.extend_from_slice(sum.as_bytes());
+        Ok::<_, Failure>((true, sum))
+    })?;
+    call.reply.bulk(sum.as_bytes());
+    Ok(())
+}
+
+/// The sum of two numbers, as text. It is exact if 28 decimal digits are enough, otherwise computed
+/// with doubles.
+pub(super) fn add_floats(a: &[u8], b: &[u8]) -> Result<String> {
+    let (float_a, float_b) = (parse_float(a), parse_float(b));
+    let (Some(float_a), Some(float_b)) = (float_a, float_b) else { return Err(Failure::NotAFloat) };
+    if let (Some(a), Some(b)) = (parse_decimal(a), parse_decimal(b))
+        && let Some(sum) = a.checked_add(b)
+    {
+        return Ok(sum.round_dp(17).normalize().to_string());
+    }
+    let sum = float_a + float_b;
+    if !sum.is_finite() {
+        return Err(Failure::text(NOT_FINITE));
+    }
+    Ok(sum.to_string())
+}
+
+pub(super) fn parse_float(text: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(text).ok()?;
+    let number: f64 = text.parse().ok()?;
+    number.is_finite().then_some(number)
+}
+
+fn parse_decimal(text: &[u8]) -> Option<Decimal> {
+    let text = std::str::from_utf8(text).ok()?;
+    Decimal::from_str_exact(text).or_else(|_| Decimal::from_scientific(text)).ok()
+}
+
+pub(super) fn check_len(len: usize, bytes_max: usize) -> Result {
+    if len <= bytes_max {
+        return Ok(());
+    }
+    Err(Failure::Store(Error::ValueTooLarge { bytes: len, max_bytes: bytes_max }))
+}
+
+/// A length as the integer of a reply.
+pub fn len_integer(len: usize) -> i64 {
+    i64::try_from(len).unwrap_or(i64::MAX)
+}
+
+/// A duration in milliseconds, as Redis reports it.
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_cut_like_redis_cuts_it() {
+        let value = b"This is a string";
+        let cases: [(i64, i64, &[u8]); 9] = [
+            (0, 3, b"This"),
+            (-3, -1, b"ing"),
+            (0, -1, b"This is a string"),
+            (10, 100, b"string"),
+            (-100, 3, b"This"),
+            (5, 4, b""),
+            (-1, -3, b""),
+            (100, 200, b""),
+            (0, -100, b"T"),
+        ];
+        for (start, end, expected) in cases {
+            assert_eq!(slice(value, start, end), expected, "{start} {end}");
+        }
+        assert_eq!(slice(b"", 0, -1), b"");
+    }
+
+    #[test]
+    fn decimal_sums_are_exact_where_doubles_are_not() {
+        assert_eq!(add_floats(b"0.1", b"0.2").unwrap(), "0.3");
+        assert_eq!(add_floats(b"10.50", b"0.1").unwrap(), "10.6");
+        assert_eq!(add_floats(b"5.0e3", b"2.0e2").unwrap(), "5200");
+        assert_eq!(add_floats(b"1e300", b"1").unwrap().len(), 301);
+        assert_eq!(add_floats(b"x", b"1"), Err(Failure::NotAFloat));
+        assert_eq!(add_floats(b"inf", b"1"), Err(Failure::NotAFloat));
+    }
+
+    #[test]
+    fn instants_saturate_unless_they_overflow() {
+        let now = WallTime::from_millis(1_000);
+        assert_eq!(Unit::Seconds.instant(2, now), Some(WallTime::from_millis(3_000)));
+        assert_eq!(Unit::SecondsAt.instant(2, now), Some(WallTime::from_millis(2_000)));
+        assert_eq!(Unit::Seconds.instant(i64::MAX, now), None);
+        assert_eq!(Unit::SecondsAt.instant(i64::MAX, now), None);
+        assert_eq!(Unit::Millis.instant(i64::MAX / 2, now), Some(WallTime::MAX));
+        assert_eq!(Unit::MillisAt.instant(i64::MAX, now), Some(WallTime::MAX));
+        assert_eq!(Unit::Millis.instant(-5_000, now), Some(WallTime::EPOCH));
+    }
+}

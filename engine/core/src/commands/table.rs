@@ -1,0 +1,593 @@
+//! All commands, by name.
+
+use std::sync::LazyLock;
+
+use super::key_use::{
+    ADDS, APPENDS, ASKS, ByWords, CHANGES, COMBINES, COPIES, DELETES, InOrder, READS, RENAMES,
+    RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
+};
+use super::{
+    Command, Each, Flag, Keys, Run, bits, conditional, dumps, each, key_block, keys, multi_key,
+    strings,
+};
+use crate::scripts;
+
+type Flags = &'static [Flag];
+
+const READ: Flags = &[Flag::ReadOnly];
+const READ_FAST: Flags = &[Flag::ReadOnly, Flag::Fast];
+const WRITE: Flags = &[Flag::Write];
+const INTERNAL: Flags = &[Flag::Write, Flag::Internal];
+const WRITE_FAST: Flags = &[Flag::Write, Flag::Fast];
+const WRITE_OOM: Flags = &[Flag::Write, Flag::DenyOom];
+const WRITE_OOM_FAST: Flags = &[Flag::Write, Flag::DenyOom, Flag::Fast];
+const CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale];
+const FAST_CONNECTION: Flags = &[Flag::Fast, Flag::Loading, Flag::Stale];
+/// The flags of commands that a client may send before it has authenticated.
+const STRANGER: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth];
+const SERVER: Flags = &[Flag::Loading, Flag::Stale];
+const FAST_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Fast];
+const ADMIN: Flags = &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale];
+/// The flags of commands whose arguments may be passwords, or further requests.
+const SECRET_STRANGER: Flags =
+    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth, Flag::Secret];
+const SECRET_ADMIN: Flags =
+    &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
+const SECRET_CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
+const SECRET_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Secret];
+
+/// A row of the table, with its columns in order.
+type Row = (
+    &'static str,
+    i32,
+    (usize, isize, usize),
+    Flags,
+    &'static str,
+    &'static str,
+    Run,
+    &'static str,
+);
+
+/// A command without keys.
+const fn command(row: Row) -> Command {
+    on(&[], row)
+}
+
+/// A command that always makes the same use of its keys.
+const fn on(most: InOrder, row: Row) -> Command {
+    let (name, arity, (first, last, step), flags, group, since, run, summary) = row;
+    let (keys, uses) = (Keys { first, last, step }, Uses { most, by_words: None });
+    Command { name, arity, keys, uses, flags, group, since, summary, run }
+}
+
+/// A command whose words decide what it does with its key.
+const fn varying(by_words: ByWords, row: Row) -> Command {
+    let mut command = on(UPDATES, row);
+    command.uses.by_words = Some(by_words);
+    command
+}
+
+const fn listen(are_patterns: bool) -> Run {
+    Run::Subscribe { begins: true, are_patterns }
+}
+
+const fn unlisten(are_patterns: bool) -> Run {
+    Run::Subscribe { begins: false, are_patterns }
+}
+
+/// All commands, containers and their subcommands (`container|subcommand`), by name: name, arity,
+/// keys (first, last, step), flags, group, first Redis version with it, how it runs, summary.
+#[rustfmt::skip]
+pub static ALL: &[Command] = &[
+    command(("acl", -2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Container,
+        "A container for commands about users.")),
+    command(("acl|cat", -2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
+        "Returns the categories of commands, or the commands of one.")),
+    command(("acl|deluser", -3, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Deletes users.")),
+    command(("acl|dryrun", -4, (0, 0, 0), SECRET_ADMIN, "server", "6.0.0", Run::Session,
+        "Says whether a user may send a request.")),
+    command(("acl|genpass", -2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
+        "Draws a password.")),
+    command(("acl|getuser", 3, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Returns the rules of a user.")),
+    command(("acl|list", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Returns all users with their rules.")),
+    command(("acl|load", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Reads the file of users again.")),
+    command(("acl|log", -2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Returns what was refused of late.")),
+    command(("acl|save", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Writes the users into their file.")),
+    command(("acl|setuser", -3, (0, 0, 0), SECRET_ADMIN, "server", "6.0.0", Run::Session,
+        "Makes or changes a user.")),
+    command(("acl|users", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
+        "Returns the names of all users.")),
+    command(("acl|whoami", 2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
+        "Returns the name of the connection's user.")),
+    on(APPENDS, ("append", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "2.0.0", Run::Key(strings::append),
+        "Appends to the value of a key, creating it if needed.")),
+    command(("asking", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
+        "Has no effect: any node serves any key.")),
+    command(("auth", -2, (0, 0, 0), SECRET_STRANGER, "connection", "1.0.0", Run::Session,
+        "Authenticates the connection.")),
+    command(("bgsave", -1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Starts a snapshot.")),
+    on(READS, ("bitcount", -2, (1, 1, 1), READ, "bitmap", "2.6.0", Run::Key(bits::count),
+        "Counts the bits of a value that are set.")),
+    varying(bits::field_use, ("bitfield", -2, (1, 1, 1), WRITE_OOM, "bitmap", "3.2.0", Run::Key(bits::field),
+        "Reads and writes integers of any width within a value.")),
+    on(READS, ("bitfield_ro", -2, (1, 1, 1), READ_FAST, "bitmap", "6.0.0", Run::Key(bits::read_field),
+        "Reads integers of any width within a value.")),
+    on(COMBINES, ("bitop", -4, (2, -1, 1), WRITE_OOM, "bitmap", "2.6.0", Run::Joint(bits::combine),
+        "Combines the bits of values.")),
+    on(READS, ("bitpos", -3, (1, 1, 1), READ, "bitmap", "2.8.7", Run::Key(bits::position),
+        "Finds the first bit that is set, or clear.")),
+    command(("client", -2, (0, 0, 0), CONNECTION, "connection", "2.4.0", Run::Container,
+        "A container for commands about connections.")),
+    command(("client|getname", 2, (0, 0, 0), CONNECTION, "connection", "2.6.9", Run::Session,
+        "Returns the name of the connection.")),
+    command(("client|id", 2, (0, 0, 0), CONNECTION, "connection", "5.0.0", Run::Session,
+        "Returns the number of the connection.")),
+    command(("client|info", 2, (0, 0, 0), CONNECTION, "connection", "6.2.0", Run::Session,
+        "Returns what is known about the connection.")),
+    command(("client|kill", -3, (0, 0, 0), ADMIN, "connection", "2.4.0", Run::Task,
+        "Closes connections.")),
+    command(("client|list", -2, (0, 0, 0), ADMIN, "connection", "2.4.0", Run::Task,
+        "Lists the open connections.")),
+    command(("client|no-evict", 3, (0, 0, 0), ADMIN, "connection", "7.0.0", Run::Session,
+        "Exempts the connection from eviction, or not.")),
+    command(("client|no-touch", 3, (0, 0, 0), CONNECTION, "connection", "7.2.0", Run::Session,
+        "Sets whether the connection's reads count as uses.")),
+    command(("client|pause", -3, (0, 0, 0), ADMIN, "connection", "3.0.0", Run::Task,
+        "Has requests wait for a while.")),
+    command(("client|reply", 3, (0, 0, 0), CONNECTION, "connection", "3.2.0", Run::Session,
+        "Sets whether the connection hears replies.")),
+    command(("client|setinfo", 4, (0, 0, 0), CONNECTION, "connection", "7.2.0", Run::Session,
+        "Sets what is known about the client's library.")),
+    command(("client|setname", 3, (0, 0, 0), CONNECTION, "connection", "2.6.9", Run::Session,
+        "Names the connection.")),
+    command(("client|trackinginfo", 2, (0, 0, 0), CONNECTION, "connection", "6.2.0", Run::Session,
+        "Says that nothing is tracked.")),
+    command(("client|unblock", -3, (0, 0, 0), ADMIN, "connection", "5.0.0", Run::Session,
+        "Unblocks no client: none of them blocks.")),
+    command(("client|unpause", 2, (0, 0, 0), ADMIN, "connection", "6.2.0", Run::Task,
+        "Ends what CLIENT PAUSE has begun.")),
+    command(("cluster", -2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Container,
+        "A container for commands about the cluster.")),
+    command(("clusterscan", -2, (0, 0, 0), READ, "generic", "9.1.0", Run::Task,
+        "Returns some keys of the whole cluster, and a cursor that any node takes.")),
+    command(("cluster|countkeysinslot", 3, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns the number of the node's keys in a slot.")),
+    command(("cluster|getkeysinslot", 4, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns keys of the node in a slot.")),
+    command(("cluster|info", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns the state of the cluster.")),
+    command(("cluster|keyslot", 3, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Session,
+        "Returns the slot of a key.")),
+    command(("cluster|myid", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns the identity of the node.")),
+    command(("cluster|nodes", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns the members of the cluster.")),
+    command(("cluster|shards", 2, (0, 0, 0), SERVER, "cluster", "7.0.0", Run::Task,
+        "Returns the members of the cluster, with slots.")),
+    command(("cluster|slots", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
+        "Returns the members of the cluster, by slots.")),
+    command(("command", -1, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
+        "Returns what is known about all commands.")),
+    command(("commandlog", -2, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Container,
+        "A container for commands about slow and large requests.")),
+    command(("commandlog|get", 4, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
+        "Returns the latest requests that were slow or large.")),
+    command(("commandlog|len", 3, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
+        "Returns the number of such requests held.")),
+    command(("commandlog|reset", 3, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
+        "Forgets such requests.")),
+    command(("command|count", 2, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
+        "Returns the number of commands.")),
+    command(("command|docs", -2, (0, 0, 0), SERVER, "server", "7.0.0", Run::Session,
+        "Returns the documentation of commands.")),
+    command(("command|getkeys", -3, (0, 0, 0), SECRET_SERVER, "server", "2.8.13", Run::Session,
+        "Returns the keys of a command line.")),
+    command(("command|getkeysandflags", -3, (0, 0, 0), SECRET_SERVER, "server", "7.0.0", Run::Session,
+        "Returns the keys of a command line, and what it does with them.")),
+    command(("command|info", -2, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
+        "Returns what is known about some commands.")),
+    command(("command|list", -2, (0, 0, 0), SERVER, "server", "7.0.0", Run::Session,
+        "Lists the names of commands.")),
+    command(("config", -2, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Container,
+        "A container for commands about the configuration.")),
+    command(("config|get", -3, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Session,
+        "Returns the values of parameters.")),
+    command(("config|resetstat", 2, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Task,
+        "Resets the statistics.")),
+    command(("config|rewrite", 2, (0, 0, 0), ADMIN, "server", "2.8.0", Run::Task,
+        "Writes what was changed into the configuration file.")),
+    command(("config|set", -4, (0, 0, 0), SECRET_ADMIN, "server", "2.0.0", Run::Task,
+        "Sets parameters.")),
+    on(COPIES, ("copy", -3, (1, 2, 1), WRITE_OOM, "generic", "6.2.0", Run::Joint(multi_key::copy),
+        "Copies the value of a key to another.")),
+    command(("dbsize", 1, (0, 0, 0), READ_FAST, "server", "1.0.0", Run::Task,
+        "Returns the number of keys.")),
+    command(("debug", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Container,
+        "A container for debugging commands.")),
+    command(("debug|panic", 2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Session,
+        "Ends the core that serves the connection.")),
+    command(("debug|sleep", 3, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Lets the connection wait.")),
+    on(UPDATES, ("decr", 2, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement),
+        "Decrements an integer by one.")),
+    on(UPDATES, ("decrby", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement_by),
+        "Decrements an integer.")),
+    on(DELETES, ("del", -2, (1, -1, 1), WRITE, "generic", "1.0.0", Run::Each(Each::Count(each::delete)),
+        "Deletes keys.")),
+    on(TAKES, ("delex", -2, (1, 1, 1), WRITE_FAST, "string", "8.4.0", Run::Key(conditional::delete_if),
+        "Deletes a key if its value is, or is not, this one.")),
+    on(TAKES, ("delifeq", 3, (1, 1, 1), WRITE_FAST, "string", "9.0.0", Run::Key(conditional::delete_if_equal),
+        "Deletes a key if its value is this one.")),
+    on(READS, ("digest", 2, (1, 1, 1), READ_FAST, "string", "8.4.0", Run::Key(conditional::digest),
+        "Returns the XXH3 of a value.")),
+    command(("discard", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "2.0.0", Run::Session,
+        "Forgets what was queued since MULTI.")),
+    on(READS, ("dump", 2, (1, 1, 1), READ, "generic", "2.6.0", Run::Key(dumps::dump),
+        "Returns a value in Redis' own form.")),
+    command(("echo", 2, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
+        "Returns its argument.")),
+    on(UPDATES, ("eval", -3, (3, Keys::COUNTED, 1), WRITE, "scripting", "2.6.0", Run::Joint(scripts::eval),
+        "Runs a script as one with its keys.")),
+    on(READS, ("eval_ro", -3, (3, Keys::COUNTED, 1), READ, "scripting", "2.6.0", Run::Joint(scripts::eval),
+        "Runs a script as one with its keys.")),
+    on(UPDATES, ("evalsha", -3, (3, Keys::COUNTED, 1), WRITE, "scripting", "2.6.0", Run::Digest,
+        "Runs a script that is known by its digest.")),
+    on(READS, ("evalsha_ro", -3, (3, Keys::COUNTED, 1), READ, "scripting", "2.6.0", Run::Digest,
+        "Runs a script that is known by its digest.")),
+    command(("exec", 1, (0, 0, 0), CONNECTION, "transactions", "1.2.0", Run::Exec,
+        "Runs what was queued since MULTI.")),
+    on(ASKS, ("exists", -2, (1, -1, 1), READ_FAST, "generic", "1.0.0", Run::Each(Each::Count(each::exists)),
+        "Counts which keys exist.")),
+    on(CHANGES, ("expire", -3, (1, 1, 1), WRITE_FAST, "generic", "1.0.0", Run::Key(keys::expire),
+        "Sets the expiry of a key in seconds.")),
+    on(CHANGES, ("expireat", -3, (1, 1, 1), WRITE_FAST, "generic", "1.2.0", Run::Key(keys::expire_at),
+        "Sets the expiry of a key to a Unix time.")),
+    on(READS, ("expiretime", 2, (1, 1, 1), READ_FAST, "generic", "7.0.0", Run::Key(keys::expire_time),
+        "Returns the expiry of a key as a Unix time.")),
+    command(("flushall", -1, (0, 0, 0), WRITE, "server", "1.0.0", Run::Task,
+        "Removes all keys.")),
+    command(("flushdb", -1, (0, 0, 0), WRITE, "server", "1.0.0", Run::Task,
+        "Removes all keys.")),
+    command(("function", -2, (0, 0, 0), WRITE, "scripting", "7.0.0", Run::Container,
+        "A container for commands about functions.")),
+    command(("function|flush", -2, (0, 0, 0), WRITE, "scripting", "7.0.0", Run::Session,
+        "Forgets all functions: there are none.")),
+    command(("function|list", -2, (0, 0, 0), CONNECTION, "scripting", "7.0.0", Run::Session,
+        "Returns no functions.")),
+    on(READS, ("get", 2, (1, 1, 1), READ_FAST, "string", "1.0.0", Run::Key(strings::get),
+        "Returns the value of a key.")),
+    on(READS, ("getbit", 3, (1, 1, 1), READ_FAST, "bitmap", "2.2.0", Run::Key(bits::get_bit),
+        "Returns a bit of a value.")),
+    on(TAKES, ("getdel", 2, (1, 1, 1), WRITE_FAST, "string", "6.2.0", Run::Key(strings::get_delete),
+        "Returns the value of a key and deletes it.")),
+    on(UPDATES, ("getex", -2, (1, 1, 1), WRITE_FAST, "string", "6.2.0", Run::Key(strings::get_expire),
+        "Returns the value of a key and sets its expiry.")),
+    on(READS, ("getrange", 4, (1, 1, 1), READ, "string", "2.4.0", Run::Key(strings::get_range),
+        "Returns a part of a value.")),
+    on(UPDATES, ("getset", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::get_set),
+        "Returns the value of a key and replaces it.")),
+    command(("gridkv", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Container,
+        "A container for commands that Redis does not have.")),
+    command(("gridkv|bigkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Returns the largest keys that were asked for.")),
+    on(UPDATES, ("gridkv|block", -6, (2, 2, 1), INTERNAL, "server", "1.0.0", Run::Key(key_block::run_on_key),
+        "Runs requests on a key as one: nodes of a cluster ask this of each other.")),
+    command(("gridkv|consistency", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
+        "Sets how many replicas the connection's commands wait for.")),
+    command(("gridkv|hotkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Returns the keys that are asked for most.")),
+    command(("gridkv|scope", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
+        "Sets which keys the connection's SCAN, KEYS and DBSIZE treat.")),
+    command(("gridkv|snapshot", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Takes a snapshot and returns its directory.")),
+    command(("gridkv|with", -4, (0, 0, 0), SECRET_CONNECTION, "server", "1.0.0", Run::With,
+        "Runs a command at this consistency.")),
+    command(("hello", -1, (0, 0, 0), SECRET_STRANGER, "connection", "6.0.0", Run::Session,
+        "Agrees on the protocol.")),
+    on(UPDATES, ("incr", 2, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::increment),
+        "Increments an integer by one.")),
+    on(UPDATES, ("incrby", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::increment_by),
+        "Increments an integer.")),
+    on(UPDATES, ("incrbyfloat", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "2.6.0", Run::Key(strings::increment_by_float),
+        "Increments a number.")),
+    on(UPDATES, ("increx", -2, (1, 1, 1), WRITE_OOM_FAST, "string", "8.8.0", Run::Key(conditional::increment),
+        "Increments a number within bounds, and sets its expiry.")),
+    command(("info", -1, (0, 0, 0), SERVER, "server", "1.0.0", Run::Task,
+        "Returns figures about the server.")),
+    command(("keys", 2, (0, 0, 0), READ, "generic", "1.0.0", Run::Task,
+        "Returns all keys that match a pattern.")),
+    command(("lastsave", 1, (0, 0, 0), FAST_SERVER, "server", "1.0.0", Run::Task,
+        "Returns the time of the last snapshot.")),
+    command(("latency", -2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Container,
+        "A container for commands about latency.")),
+    command(("latency|doctor", 2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
+        "Says what has held up the cores, and what can be done.")),
+    command(("latency|histogram", -2, (0, 0, 0), ADMIN, "server", "7.0.0", Run::Task,
+        "Returns how long commands took, as histograms.")),
+    command(("latency|history", 3, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
+        "Returns when something has held up a core.")),
+    command(("latency|latest", 2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
+        "Returns what has held up the cores, and when last.")),
+    command(("latency|reset", -2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
+        "Forgets what has held up the cores.")),
+    on(READS, ("lcs", -3, (1, 2, 1), READ, "string", "7.0.0", Run::Task,
+        "Finds the longest common subsequence of two values.")),
+    command(("memory", -2, (0, 0, 0), READ, "server", "4.0.0", Run::Container,
+        "A container for commands about memory.")),
+    on(ASKS, ("memory|usage", -3, (2, 2, 1), READ, "server", "4.0.0", Run::Key(keys::memory_usage),
+        "Returns the memory of a record.")),
+    on(READS, ("mget", -2, (1, -1, 1), READ_FAST, "string", "1.0.0", Run::Each(Each::Values),
+        "Returns the values of keys.")),
+    command(("module", -2, (0, 0, 0), ADMIN, "server", "4.0.0", Run::Container,
+        "A container for commands about modules.")),
+    command(("module|list", 2, (0, 0, 0), ADMIN, "server", "4.0.0", Run::Session,
+        "Returns no modules.")),
+    on(SETS, ("mset", -3, (1, -1, 2), WRITE_OOM, "string", "1.0.1", Run::Each(Each::Set),
+        "Sets the values of keys.")),
+    on(SETS, ("msetex", -4, (2, Keys::COUNTED, 2), WRITE_OOM, "string", "8.4.0", Run::Joint(conditional::set_all),
+        "Sets the values of keys, with one expiry, if all or none of them exist.")),
+    on(ADDS, ("msetnx", -3, (1, -1, 2), WRITE_OOM, "string", "1.0.1", Run::Joint(multi_key::set_all_if_absent),
+        "Sets the values of keys if none of them exists.")),
+    command(("multi", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "1.2.0", Run::Session,
+        "Queues what follows until EXEC.")),
+    command(("object", -2, (0, 0, 0), READ, "generic", "2.2.3", Run::Container,
+        "A container for commands about records.")),
+    on(ASKS, ("object|encoding", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_encoding),
+        "Returns how a value would be encoded.")),
+    on(ASKS, ("object|freq", 3, (2, 2, 1), READ, "generic", "4.0.0", Run::Key(keys::object_frequency),
+        "Returns how often a key was used of late.")),
+    on(ASKS, ("object|idletime", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_idle_time),
+        "Returns the time since the last use of a key.")),
+    on(ASKS, ("object|refcount", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_refcount),
+        "Returns 1.")),
+    on(CHANGES, ("persist", 2, (1, 1, 1), WRITE_FAST, "generic", "2.2.0", Run::Key(keys::persist),
+        "Removes the expiry of a key.")),
+    on(CHANGES, ("pexpire", -3, (1, 1, 1), WRITE_FAST, "generic", "2.6.0", Run::Key(keys::expire_millis),
+        "Sets the expiry of a key in milliseconds.")),
+    on(CHANGES, ("pexpireat", -3, (1, 1, 1), WRITE_FAST, "generic", "2.6.0", Run::Key(keys::expire_at_millis),
+        "Sets the expiry of a key to a Unix time in milliseconds.")),
+    on(READS, ("pexpiretime", 2, (1, 1, 1), READ_FAST, "generic", "7.0.0", Run::Key(keys::expire_time_millis),
+        "Returns the expiry of a key as a Unix time in milliseconds.")),
+    command(("ping", -1, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
+        "Answers.")),
+    on(SETS, ("psetex", 4, (1, 1, 1), WRITE_OOM, "string", "2.6.0", Run::Key(strings::set_millis),
+        "Sets a value with an expiry in milliseconds.")),
+    command(("psubscribe", -2, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", listen(true),
+        "Tells of keys that change, on channels that fit a pattern.")),
+    on(READS, ("pttl", 2, (1, 1, 1), READ_FAST, "generic", "2.6.0", Run::Key(keys::time_to_live_millis),
+        "Returns the time to live of a key in milliseconds.")),
+    command(("punsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", unlisten(true),
+        "Ends what PSUBSCRIBE has begun.")),
+    command(("quit", -1, (0, 0, 0), STRANGER, "connection", "1.0.0", Run::Session,
+        "Closes the connection.")),
+    command(("randomkey", 1, (0, 0, 0), READ, "generic", "1.0.0", Run::Task,
+        "Returns a key drawn at random.")),
+    command(("readonly", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
+        "Has no effect: any node serves any key.")),
+    command(("readwrite", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
+        "Has no effect: any node serves any key.")),
+    on(RENAMES, ("rename", 3, (1, 2, 1), WRITE, "generic", "1.0.0", Run::Joint(multi_key::rename),
+        "Renames a key.")),
+    on(RENAMES_NEW, ("renamenx", 3, (1, 2, 1), WRITE_FAST, "generic", "1.0.0", Run::Joint(multi_key::rename_if_absent),
+        "Renames a key if the new name is free.")),
+    command(("replconf", -3, (0, 0, 0), ADMIN, "server", "3.0.0", Run::Session,
+        "Prepares for SYNC.")),
+    command(("reset", 1, (0, 0, 0), STRANGER, "connection", "6.2.0", Run::Session,
+        "Resets the connection.")),
+    on(SETS, ("restore", -4, (1, 1, 1), WRITE_OOM, "generic", "2.6.0", Run::Key(dumps::restore),
+        "Sets a key to what DUMP has returned.")),
+    command(("save", 1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Takes a snapshot.")),
+    command(("scan", -2, (0, 0, 0), READ, "generic", "2.8.0", Run::Task,
+        "Walks over the keys.")),
+    command(("script", -2, (0, 0, 0), WRITE, "scripting", "2.6.0", Run::Container,
+        "A container for commands about scripts.")),
+    command(("script|exists", -3, (0, 0, 0), SERVER, "scripting", "2.6.0", Run::Session,
+        "Returns which scripts are known.")),
+    command(("script|flush", -2, (0, 0, 0), SERVER, "scripting", "2.6.0", Run::Session,
+        "Forgets all scripts.")),
+    command(("script|load", 3, (0, 0, 0), SECRET_SERVER, "scripting", "2.6.0", Run::Session,
+        "Remembers a script, and returns its digest.")),
+    command(("select", 2, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
+        "Selects the one database.")),
+    varying(strings::set_use, ("set", -3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::set),
+        "Sets the value of a key.")),
+    on(UPDATES, ("setbit", 4, (1, 1, 1), WRITE_OOM, "bitmap", "2.2.0", Run::Key(bits::set_bit),
+        "Sets or clears a bit of a value.")),
+    on(SETS, ("setex", 4, (1, 1, 1), WRITE_OOM, "string", "2.0.0", Run::Key(strings::set_seconds),
+        "Sets a value with an expiry in seconds.")),
+    on(ADDS, ("setnx", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::set_if_absent),
+        "Sets the value of a key if it has none.")),
+    on(CHANGES, ("setrange", 4, (1, 1, 1), WRITE_OOM, "string", "2.2.0", Run::Key(strings::set_range),
+        "Overwrites a part of a value.")),
+    command(("shutdown", -1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Stops the server.")),
+    command(("slowlog", -2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Container,
+        "A container for commands about slow commands.")),
+    command(("slowlog|get", -2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
+        "Returns the latest slow commands.")),
+    command(("slowlog|len", 2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
+        "Returns the number of slow commands held.")),
+    command(("slowlog|reset", 2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
+        "Forgets the slow commands.")),
+    on(ASKS, ("strlen", 2, (1, 1, 1), READ_FAST, "string", "2.2.0", Run::Key(strings::len),
+        "Returns the length of a value.")),
+    command(("subscribe", -2, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", listen(false),
+        "Tells of keys that change, on a channel.")),
+    on(READS, ("substr", 4, (1, 1, 1), READ, "string", "1.0.0", Run::Key(strings::get_range),
+        "Returns a part of a value.")),
+    command(("sync", 1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
+        "Returns all keys as a file of Redis.")),
+    command(("time", 1, (0, 0, 0), FAST_SERVER, "server", "2.6.0", Run::Session,
+        "Returns the time of the server.")),
+    on(ASKS, ("touch", -2, (1, -1, 1), READ_FAST, "generic", "3.2.1", Run::Each(Each::Count(each::exists)),
+        "Counts which keys exist, and counts that as a use of them.")),
+    on(READS, ("ttl", 2, (1, 1, 1), READ_FAST, "generic", "1.0.0", Run::Key(keys::time_to_live),
+        "Returns the time to live of a key in seconds.")),
+    on(ASKS, ("type", 2, (1, 1, 1), READ_FAST, "generic", "1.0.0", Run::Key(keys::kind),
+        "Returns the type of a value.")),
+    on(DELETES, ("unlink", -2, (1, -1, 1), WRITE_FAST, "generic", "4.0.0", Run::Each(Each::Count(each::delete)),
+        "Deletes keys.")),
+    command(("unsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", unlisten(false),
+        "Ends what SUBSCRIBE has begun.")),
+    command(("unwatch", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "2.2.0", Run::Session,
+        "Forgets which keys are watched.")),
+    command(("wait", 3, (0, 0, 0), CONNECTION, "generic", "3.0.0", Run::Session,
+        "Returns how many replicas have what this connection has written.")),
+    command(("waitaof", 4, (0, 0, 0), CONNECTION, "generic", "7.2.0", Run::Session,
+        "Returns how many nodes have what this connection has written on disk.")),
+    on(ASKS, ("watch", -2, (1, -1, 1), FAST_CONNECTION, "transactions", "2.2.0", Run::Task,
+        "Has the next EXEC run nothing if one of the keys has changed.")),
+];
+
+/// Slots of the lookup table: a power of two, several times the number of commands.
+const SLOT_COUNT: usize = 512;
+
+type Slot = Option<(u128, &'static Command)>;
+
+/// Top-level commands by their packed name, open addressing.
+static BY_NAME: LazyLock<Box<[Slot]>> = LazyLock::new(|| {
+    let mut slots = vec![None; SLOT_COUNT].into_boxed_slice();
+    for command in ALL.iter().filter(|command| !command.name.contains('|')) {
+        let name = pack(command.name.as_bytes()).expect("names are short");
+        let mut slot = slot_of(name);
+        while slots[slot].is_some() {
+            slot = (slot + 1) % SLOT_COUNT;
+        }
+        slots[slot] = Some((name, command));
+    }
+    slots
+});
+
+/// A name of at most 16 bytes as a number that ignores the case of letters.
+#[inline]
+fn pack(name: &[u8]) -> Option<u128> {
+    const LOWER: u128 = u128::from_ne_bytes([0x20; 16]);
+    let len = name.len();
+    // The first and the last bytes, which may overlap: a copy of a few bytes would be waited for.
+    let packed = match len {
+        1 => u128::from(name[0]),
+        2..4 => {
+            let [first, last] =
+                [name.first_chunk()?, name.last_chunk()?].map(|it| u16::from_le_bytes(*it));
+            u128::from(first) | u128::from(last) << (8 * (len - 2))
+        }
+        4..8 => {
+            let [first, last] =
+                [name.first_chunk()?, name.last_chunk()?].map(|it| u32::from_le_bytes(*it));
+            u128::from(first) | u128::from(last) << (8 * (len - 4))
+        }
+        8..=16 => {
+            let [first, last] =
+                [name.first_chunk()?, name.last_chunk()?].map(|it| u64::from_le_bytes(*it));
+            u128::from(first) | u128::from(last) << (8 * (len - 8))
+        }
+        _ => return None,
+    };
+    // Only letters are changed, and only into letters, so no other name can match that of a
+    // command.
+    let mask = u128::MAX >> (128 - 8 * len);
+    Some(packed | (LOWER & mask))
+}
+
+/// The slot where the search for a name begins.
+#[inline]
+#[expect(clippy::cast_possible_truncation, reason = "folds the number")]
+fn slot_of(name: u128) -> usize {
+    let folded = (name as u64) ^ ((name >> 64) as u64);
+    (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55) as usize
+}
+
+/// The top-level command with that name, in any case.
+#[inline]
+pub fn find(name: &[u8]) -> Option<&'static Command> {
+    let name = pack(name)?;
+    let slots = &*BY_NAME;
+    let mut slot = slot_of(name);
+    while let Some((found, command)) = slots[slot] {
+        if found == name {
+            return Some(command);
+        }
+        slot = (slot + 1) % SLOT_COUNT;
+    }
+    None
+}
+
+/// The command of a request: the subcommand if the first word names a container, or the container
+/// itself if there is no such subcommand.
+#[inline]
+pub fn command_of<'a>(
+    name: &[u8],
+    subcommand: impl FnOnce() -> Option<&'a [u8]>,
+) -> Option<&'static Command> {
+    let command = find(name)?;
+    if matches!(command.run, Run::Container) || command.name == "command" {
+        return Some(subcommand_of(command, subcommand()).unwrap_or(command));
+    }
+    Some(command)
+}
+
+fn subcommand_of(container: &Command, subcommand: Option<&[u8]>) -> Option<&'static Command> {
+    let subcommand = subcommand?;
+    ALL.iter().find(|command| {
+        command.name.split_once('|').is_some_and(|(outer, inner)| {
+            outer == container.name && subcommand.eq_ignore_ascii_case(inner.as_bytes())
+        })
+    })
+}
+
+/// All commands and subcommands, sorted by name.
+pub fn all() -> &'static [Command] {
+    ALL
+}
+
+/// The position of a command in the table.
+pub fn place_of(command: &Command) -> usize {
+    (std::ptr::from_ref(command).addr() - all().as_ptr().addr()) / size_of::<Command>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_found_by_its_name_in_any_case() {
+        for command in ALL {
+            let mut words = command.name.split('|').map(str::to_ascii_uppercase);
+            let (name, subcommand) = (words.next().unwrap(), words.next());
+            let found = command_of(name.as_bytes(), || subcommand.as_deref().map(str::as_bytes));
+            assert_eq!(found.map(|it| it.name), Some(command.name));
+        }
+    }
+
+    #[test]
+    fn what_is_not_a_command_is_not_found() {
+        for name in ["", "g", "get ", "get\0", "getx", "client|id", "averyveryverylongname"] {
+            assert!(find(name.as_bytes()).is_none(), "{name}");
+        }
+    }
+
+    #[test]
+    fn names_are_sorted_and_each_there_once() {
+        assert!(ALL.is_sorted_by(|a, b| a.name < b.name));
+    }
+
+    #[test]
+    fn keys_are_where_the_table_says() {
+        let indexes = |name: &str, count: usize| -> Vec<usize> {
+            find(name.as_bytes()).unwrap().key_indexes(count).collect()
+        };
+        assert_eq!(indexes("get", 2), [1]);
+        assert_eq!(indexes("mset", 5), [1, 3]);
+        assert_eq!(indexes("del", 4), [1, 2, 3]);
+        assert_eq!(indexes("rename", 3), [1, 2]);
+        assert_eq!(indexes("ping", 2), [0_usize; 0]);
+    }
+}

@@ -1,0 +1,172 @@
+//! Errors of calls on keys, each with the state that it leaves behind.
+
+use gridkv_cluster::replication::Why;
+use gridkv_cluster::topology::Refusal;
+use gridkv_storage::ReadError;
+
+/// A call to a store failed. [`Error::outcome`] says whether the store may have changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The store is full and its policy is to refuse writes, or nothing could be evicted. Not
+    /// applied.
+    #[error("out of memory: {used_bytes} of {max_bytes} bytes in use by the shard")]
+    OutOfMemory {
+        /// Bytes in use by the shard.
+        used_bytes: u64,
+        /// The shard's part of `max_memory`.
+        max_bytes: u64,
+    },
+    /// The key is longer than allowed. Not applied.
+    #[error("key of {bytes} bytes is longer than the {max_bytes} allowed")]
+    KeyTooLarge {
+        /// The key's length.
+        bytes: usize,
+        /// The longest allowed key.
+        max_bytes: usize,
+    },
+    /// The value is longer than `max_value`. Not applied.
+    #[error("value of {bytes} bytes is longer than the {max_bytes} allowed")]
+    ValueTooLarge {
+        /// The value's length.
+        bytes: usize,
+        /// The longest allowed value.
+        max_bytes: usize,
+    },
+    /// The value is not a decimal integer of 64 bits. Not applied.
+    #[error("value is not an integer or out of range")]
+    NotAnInteger,
+    /// The sum does not fit into 64 bits. Not applied.
+    #[error("increment or decrement would overflow")]
+    Overflow,
+    /// The key belongs to another shard than the one that was used. Not applied.
+    #[error("the key belongs to another shard")]
+    WrongShard,
+    /// The value must be read from disk first, or the store is still making room: in its log, or by eviction. Only a
+    /// [`Shard`](gridkv::Shard) returns this. A transaction then runs again, a closure of
+    /// `Handle::run_on`(gridkv::Handle::run_on) does not; all other calls wait. Not applied: try again.
+    #[error("the store has no room for the write at the moment: try again")]
+    Busy,
+    /// The value could not be read from disk. Other values may be readable. Not applied.
+    #[error(transparent)]
+    Read(Box<ReadError>),
+    /// The disk is full. Deletions are accepted, if not always at once, and make room. Not applied.
+    #[error("the disk is full: writes are refused, reads and deletions are served")]
+    DiskFull,
+    /// A write to the log has failed, so the shard refuses writes. Not applied.
+    #[error("the log has failed: writes are refused, reads are served; see the node's log")]
+    LogFailed,
+    /// The log failed before the write, or the value that was read, was durable. A write has been
+    /// applied, and is lost when the engine ends.
+    #[error("the log could not be made durable: the write may be lost")]
+    NotDurable,
+    /// One shard has written its part of a transaction or a flush, and another has refused its part.
+    #[error("only a part was written: {0}")]
+    Partly(Box<Self>),
+    /// The engine has been shut down, or was when the call was made. Not applied.
+    #[error("the engine is closed")]
+    Closed,
+    /// The core that owns the key stopped after a panic before the call reached it. Not applied.
+    #[error("core {core} has stopped; the others go on")]
+    CoreStopped {
+        /// The core's number.
+        core: usize,
+    },
+    /// The cluster cannot carry out the call: too few replicas answer, or they refuse. Not applied.
+    #[error("{why}")]
+    NotApplied {
+        /// The reason.
+        why: Why,
+    },
+    /// The replicas did not confirm the call in time. A write may have been applied, or be applied
+    /// later.
+    #[error("{why}: whether it was done is not known")]
+    Unknown {
+        /// The reason.
+        why: Why,
+    },
+    /// The members of the cluster do not agree on the change. Not applied.
+    #[error("{refusal}")]
+    TopologyRefused {
+        /// The reason.
+        refusal: Refusal,
+    },
+    /// The members of the cluster were asked to vote for the change, and did not decide in time. It may
+    /// have been applied, or be applied later: a member that finds the unfinished vote completes it.
+    #[error("{refusal}: whether it was done is not known")]
+    TopologyUnknown {
+        /// The reason.
+        refusal: Refusal,
+    },
+    /// A closure on a core has only this node's copy of a key. Not applied.
+    #[error("keys have copies on other nodes: closures on one core cannot use them")]
+    Replicated,
+    /// The engine keeps no changes to follow (`change_log`).
+    #[error("no changes are kept: `change_log` says how many bytes of them there are to be")]
+    NotFollowed,
+    /// A blocking call was made on one of the engine's cores, which would wait for itself. Not applied.
+    #[error("a core cannot wait for itself: use the futures of `Local` or `Handle` there")]
+    OnCore,
+    /// A task on a core has panicked. Its earlier writes stay.
+    #[error("the task has panicked")]
+    TaskPanicked,
+    /// The call took longer than its limit (`Blocking::within`(gridkv::Blocking::within)).
+    #[error("no answer in time{}", if *outcome == Outcome::Unknown { ": whether it was done is not known" } else { "" })]
+    TimedOut {
+        /// The outcome: a read has changed nothing; a write may have been applied, or be applied
+        /// later.
+        outcome: Outcome,
+    },
+    /// The core, or the engine, stopped while the call was under way. A write may or may not have
+    /// been applied.
+    #[error("the core stopped while the call was under way: its outcome is unknown")]
+    Interrupted,
+}
+
+/// The outcome of a write that failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The store is unchanged.
+    NotApplied,
+    /// The write may or may not have taken effect: read before trying again.
+    Unknown,
+}
+
+impl Error {
+    /// Whether the store may have changed.
+    #[must_use]
+    pub const fn outcome(&self) -> Outcome {
+        match self {
+            Self::Interrupted
+            | Self::NotDurable
+            | Self::Partly(_)
+            | Self::TaskPanicked
+            | Self::Unknown { .. }
+            | Self::TopologyUnknown { .. } => Outcome::Unknown,
+            Self::TimedOut { outcome } => *outcome,
+            Self::OutOfMemory { .. }
+            | Self::KeyTooLarge { .. }
+            | Self::ValueTooLarge { .. }
+            | Self::NotAnInteger
+            | Self::Overflow
+            | Self::WrongShard
+            | Self::OnCore
+            | Self::NotFollowed
+            | Self::Busy
+            | Self::Read(_)
+            | Self::DiskFull
+            | Self::LogFailed
+            | Self::Closed
+            | Self::NotApplied { .. }
+            | Self::TopologyRefused { .. }
+            | Self::Replicated
+            | Self::CoreStopped { .. } => Outcome::NotApplied,
+        }
+    }
+}
+
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Self {
+        Self::Read(Box::new(error))
+    }
+}

@@ -1,0 +1,335 @@
+//! Requests for keys of other cores. They are collected while a core serves its clients, posted
+//! once a turn in one batch per core, and answered in one batch.
+//!
+//! # Invariants
+//!
+//! - Requests to one core are numbered in the order in which they are posted, and begun in that
+//!   order. An answer carries its request's number, since a request that waits for a disk is
+//!   answered later. Each request is answered once.
+//! - Unanswered requests to one core are bounded in number and bytes. Beyond that, connections with
+//!   requests for that core are not served until answers arrive.
+
+use std::collections::VecDeque;
+
+use gridkv_cluster::Token;
+use smallvec::SmallVec;
+
+use crate::reply_to::{Asker, Part, Waiter};
+use crate::request::About;
+use crate::transaction::execution::TransactionStep;
+
+/// Largest number of unanswered requests to one core.
+const REQUEST_COUNT_MAX: usize = 16 << 10;
+/// Largest number of bytes of unanswered requests to one core.
+const REQUEST_BYTES_MAX: usize = 32 << 20;
+
+/// Bounds on the requests and bytes of a batch, beyond which no request is added: a core serves whole
+/// batches, and has other work to do.
+const BATCH_COUNT_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// A batch from one core to another. Batches between two cores must arrive in order.
+pub enum Mail {
+    /// For [`Core::serve`](crate::machine::Core::serve).
+    Requests(Requests),
+    /// For [`Core::take_answers`](crate::machine::Core::take_answers).
+    Answers(Answers),
+    /// For [`Core::take_steps`](crate::machine::Core::take_steps).
+    Steps(TransactionSteps),
+}
+
+/// A batch of messages of transactions.
+pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
+
+struct Forwarded {
+    about: About,
+    argument_count: u32,
+}
+
+/// A batch of requests for keys of the receiver.
+pub struct Requests {
+    from: usize,
+    /// The number of the first request.
+    first_id: u64,
+    requests: Vec<Forwarded>,
+    /// Lengths of all arguments, in order.
+    lengths: Vec<u32>,
+    /// The arguments, one after the other.
+    bytes: Vec<u8>,
+    /// How far the batch was served: the numbers of requests, of lengths and of bytes.
+    served: (usize, usize, usize),
+}
+
+/// A batch of answers, to as many requests.
+pub struct Answers {
+    from: usize,
+    /// Parts of replies, each with the number of its request.
+    parts: Vec<(u64, AnswerPart)>,
+    bytes: Vec<u8>,
+}
+
+enum AnswerPart {
+    /// The length of the reply in the batch, in bytes.
+    Reply(u32),
+    Count(bool),
+    /// The length of an error text in the batch, in bytes.
+    Failed(u32),
+}
+
+/// The state of the exchange with one other core.
+struct CoreLink {
+    /// Full batches, which wait to be posted before the current one.
+    full: VecDeque<Requests>,
+    requests: Requests,
+    answers: Answers,
+    steps: Vec<TransactionStep>,
+    is_stopped: bool,
+    /// The receivers for the requests from number `base` on, with the bytes of each request; `None`
+    /// for requests that were answered before an earlier one.
+    waiting: VecDeque<Option<(Waiter, u32)>>,
+    base: u64,
+    waiting_bytes: usize,
+}
+
+/// The links to all other cores.
+pub(crate) struct CoreLinks {
+    own: usize,
+    links: Vec<CoreLink>,
+    /// Bytes of all unanswered requests.
+    waiting_bytes: usize,
+}
+
+impl CoreLinks {
+    pub(crate) fn new(own: usize, core_count: usize) -> Self {
+        let link = |_| CoreLink {
+            full: VecDeque::new(),
+            requests: Requests::empty(own),
+            answers: Answers::empty(own),
+            steps: Vec::new(),
+            is_stopped: false,
+            waiting: VecDeque::new(),
+            base: 0,
+            waiting_bytes: 0,
+        };
+        Self { own, links: (0..core_count).map(link).collect(), waiting_bytes: 0 }
+    }
+
+    #[inline]
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// The number of requests without an answer, roughly: answers may arrive out of order.
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.links.iter().map(|link| link.waiting.len()).sum()
+    }
+
+    /// Whether a connection may send more requests to that core. The own core always has room.
+    #[inline]
+    pub(crate) fn has_room(&self, core: usize) -> bool {
+        let link = &self.links[core];
+        link.waiting.len() < REQUEST_COUNT_MAX && link.waiting_bytes < REQUEST_BYTES_MAX
+    }
+
+    /// Adds a request to the next batch for `core`.
+    pub(crate) fn request(
+        &mut self,
+        core: usize,
+        waiter: Waiter,
+        about: About,
+        arguments: &[&[u8]],
+    ) {
+        assert_ne!(core, self.own);
+        let link = &mut self.links[core];
+        if link.requests.is_full() {
+            let full = std::mem::replace(&mut link.requests, Requests::empty(self.own));
+            link.full.push_back(full);
+        }
+        if link.requests.requests.is_empty() {
+            link.requests.first_id = link.base + link.waiting.len() as u64;
+        }
+        let mut request_bytes = 0;
+        for argument in arguments {
+            let len = u32::try_from(argument.len()).expect("an argument is below 2 GiB");
+            link.requests.lengths.push(len);
+            link.requests.bytes.extend_from_slice(argument);
+            request_bytes += len;
+        }
+        let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
+        link.requests.requests.push(Forwarded { about, argument_count });
+        link.waiting.push_back(Some((waiter, request_bytes)));
+        link.waiting_bytes += request_bytes as usize;
+        self.waiting_bytes += request_bytes as usize;
+    }
+
+    /// Adds an answer to the next batch for `core`.
+    pub(crate) fn answer(&mut self, core: usize, id: u64, part: Part, bytes: &[u8]) {
+        let answers = &mut self.links[core].answers;
+        answers.bytes.extend_from_slice(bytes);
+        answers.add(id, part, bytes.len());
+    }
+
+    /// Sends a message of a transaction to another core.
+    pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
+        assert_ne!(core, self.own);
+        self.links[core].steps.push(step);
+    }
+
+    pub(crate) fn is_stopped(&self, core: usize) -> bool {
+        self.links[core].is_stopped
+    }
+
+    /// The bytes of the next batch for `core`. An answer that is written there is named by [`CoreLinks::end_answer`].
+    pub(crate) fn answer_buffer(&mut self, core: usize) -> &mut Vec<u8> {
+        &mut self.links[core].answers.bytes
+    }
+
+    /// Adds the answer whose `len` bytes were written last.
+    pub(crate) fn end_answer(&mut self, core: usize, id: u64, part: Part, len: usize) {
+        self.links[core].answers.add(id, part, len);
+    }
+
+    /// Matches the answers of a batch with their receivers.
+    pub(crate) fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(Waiter, Part, &'a [u8])> {
+        let link = &mut self.links[batch.from];
+        let mut answers = Vec::with_capacity(batch.parts.len());
+        let mut bytes = &batch.bytes[..];
+        for (id, part) in &batch.parts {
+            let index = usize::try_from(id - link.base).expect("requests are counted with usize");
+            let (waiter, request_bytes) =
+                link.waiting[index].take().expect("a request is answered once");
+            link.waiting_bytes -= request_bytes as usize;
+            self.waiting_bytes -= request_bytes as usize;
+            while let Some(None) = link.waiting.front() {
+                link.waiting.pop_front();
+                link.base += 1;
+            }
+            let (part, len) = match *part {
+                AnswerPart::Reply(len) => (Part::Reply, len),
+                AnswerPart::Count(counted) => (Part::Count(counted), 0),
+                AnswerPart::Failed(len) => (Part::Failed, len),
+            };
+            let (own, rest) = bytes.split_at(len as usize);
+            bytes = rest;
+            answers.push((waiter, part, own));
+        }
+        answers
+    }
+
+    /// Gives up all requests to `core`, which has stopped. Returns their receivers.
+    pub(crate) fn give_up(&mut self, core: usize) -> Vec<Waiter> {
+        let link = &mut self.links[core];
+        link.full.clear();
+        link.requests = Requests::empty(self.own);
+        link.answers = Answers::empty(self.own);
+        link.steps.clear();
+        link.is_stopped = true;
+        self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
+        link.base += link.waiting.len() as u64;
+        link.waiting.drain(..).flatten().map(|(waiter, _)| waiter).collect()
+    }
+
+    /// Posts the batches. `post` returns one for which there is no room; then the result is true.
+    pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
+        let mut is_behind = false;
+        for (core, link) in self.links.iter_mut().enumerate() {
+            let refused = std::iter::from_fn(|| link.take_mail()).find_map(|mail| post(core, mail));
+            is_behind |= refused.is_some();
+            match refused {
+                None => {}
+                Some(Mail::Answers(batch)) => link.answers = batch,
+                Some(Mail::Steps(batch)) => link.steps = batch.0,
+                Some(Mail::Requests(batch)) => link.full.push_front(batch),
+            }
+        }
+        is_behind
+    }
+}
+
+impl CoreLink {
+    /// The next batch. Answers and steps go first: they make room.
+    fn take_mail(&mut self) -> Option<Mail> {
+        let own = self.requests.from;
+        if !self.answers.parts.is_empty() {
+            return Some(Mail::Answers(std::mem::replace(&mut self.answers, Answers::empty(own))));
+        }
+        if !self.steps.is_empty() {
+            return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
+        }
+        if self.full.is_empty() && !self.requests.requests.is_empty() {
+            return Some(Mail::Requests(std::mem::replace(
+                &mut self.requests,
+                Requests::empty(own),
+            )));
+        }
+        self.full.pop_front().map(Mail::Requests)
+    }
+}
+
+impl Requests {
+    /// The number of requests that are still to be served.
+    pub fn count(&self) -> usize {
+        self.requests.len() - self.served.0
+    }
+
+    /// Makes `core` serve the requests, in order, and prefetch the records of the next ones. It stops behind one
+    /// for which `serve` returns false, and goes on there when it is called again.
+    pub(crate) fn for_each<W>(
+        &mut self,
+        core: &mut W,
+        prefetch: impl Fn(&mut W, &[Token]),
+        serve: impl Fn(&mut W, Asker, About, &[&[u8]]) -> bool,
+    ) {
+        let (mut at, mut length_at, mut byte_at) = self.served;
+        let mut goes_on = true;
+        while goes_on && at < self.requests.len() {
+            let requests = &self.requests[at..self.requests.len().min(at + 16)];
+            let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.about.token).collect();
+            prefetch(core, &tokens);
+            for request in requests {
+                let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
+                let length_end = length_at + request.argument_count as usize;
+                for len in &self.lengths[length_at..length_end] {
+                    let end = byte_at + *len as usize;
+                    arguments.push(&self.bytes[byte_at..end]);
+                    byte_at = end;
+                }
+                length_at = length_end;
+                let asker = Asker::Core { core: self.from, id: self.first_id + at as u64 };
+                at += 1;
+                goes_on = serve(core, asker, request.about, &arguments);
+                if !goes_on {
+                    break;
+                }
+            }
+        }
+        self.served = (at, length_at, byte_at);
+    }
+
+    fn is_full(&self) -> bool {
+        self.requests.len() >= BATCH_COUNT_MAX || self.bytes.len() >= BATCH_BYTES_MAX
+    }
+
+    fn empty(from: usize) -> Self {
+        let (requests, lengths, bytes) = (Vec::new(), Vec::new(), Vec::new());
+        Self { from, first_id: 0, requests, lengths, bytes, served: (0, 0, 0) }
+    }
+}
+
+impl Answers {
+    fn empty(from: usize) -> Self {
+        Self { from, parts: Vec::new(), bytes: Vec::new() }
+    }
+
+    /// Adds the answer whose `len` bytes were written last.
+    fn add(&mut self, id: u64, part: Part, len: usize) {
+        let len = u32::try_from(len).expect("a reply is below 4 GiB");
+        let part = match part {
+            Part::Reply => AnswerPart::Reply(len),
+            Part::Count(counted) => AnswerPart::Count(counted),
+            Part::Failed => AnswerPart::Failed(len),
+            Part::Wait => unreachable!("what waits has no answer yet"),
+        };
+        self.parts.push((id, part));
+    }
+}

@@ -1,0 +1,134 @@
+//! Redis' patterns for keys: `*`, `?`, `[a-z]`, `[^a]`, and `\` to quote.
+
+/// Whether `text` matches `pattern`. Takes at most time in proportion to the product of the two
+/// lengths: on a mismatch only the last `*` is tried again.
+pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    let mut steps = u64::MAX;
+    matches_within(pattern, text, &mut steps).expect("it takes fewer steps")
+}
+
+/// Like [`matches`], in at most `steps` steps, from which those that it has taken are subtracted. `None` if these do
+/// not suffice.
+pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
+    let (mut p, mut t) = (0, 0);
+    let mut retry: Option<(usize, usize)> = None;
+    while t < text.len() {
+        *steps = steps.checked_sub(1)?;
+        if pattern.get(p) == Some(&b'*') {
+            p += 1;
+            if p == pattern.len() {
+                return Some(true);
+            }
+            retry = Some((p, t));
+            continue;
+        }
+        let (next, is_match) = match_one(pattern, p, text[t]);
+        // A class has many bytes.
+        *steps = steps.checked_sub((next - p) as u64 / 4)?;
+        if is_match {
+            p = next;
+            t += 1;
+        } else if let Some((after_star, from)) = retry {
+            retry = Some((after_star, from + 1));
+            p = after_star;
+            t = from + 1;
+        } else {
+            return Some(false);
+        }
+    }
+    Some(pattern[p..].iter().all(|byte| *byte == b'*'))
+}
+
+/// Matches one byte against the element at `p`. Returns the start of the next element, and whether it matches.
+fn match_one(pattern: &[u8], p: usize, byte: u8) -> (usize, bool) {
+    match pattern.get(p) {
+        None => (p, false),
+        Some(b'?') => (p + 1, true),
+        Some(b'[') => match_class(pattern, p + 1, byte),
+        Some(b'\\') if p + 1 < pattern.len() => (p + 2, pattern[p + 1] == byte),
+        Some(literal) => (p + 1, *literal == byte),
+    }
+}
+
+/// Matches one byte against the class whose first byte is at `p`. An unclosed class ends with the
+/// pattern.
+fn match_class(pattern: &[u8], mut p: usize, byte: u8) -> (usize, bool) {
+    let is_negated = pattern.get(p) == Some(&b'^');
+    if is_negated {
+        p += 1;
+    }
+    let mut found = false;
+    loop {
+        match pattern.get(p) {
+            None => break,
+            Some(b']') => {
+                p += 1;
+                break;
+            }
+            Some(b'\\') if p + 1 < pattern.len() => {
+                found |= pattern[p + 1] == byte;
+                p += 2;
+            }
+            Some(&first) if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
+                let last = pattern[p + 2];
+                found |= (first.min(last)..=first.max(last)).contains(&byte);
+                p += 3;
+            }
+            Some(&literal) => {
+                found |= literal == byte;
+                p += 1;
+            }
+        }
+    }
+    (p, found != is_negated)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_what_redis_says_they_match() {
+        let yes: [(&str, &str); 14] = [
+            ("*", ""),
+            ("*", "anything"),
+            ("h?llo", "hello"),
+            ("h*llo", "heeeello"),
+            ("h[ae]llo", "hallo"),
+            ("h[^e]llo", "hallo"),
+            ("h[a-b]llo", "hbllo"),
+            ("h[b-a]llo", "hallo"),
+            ("a\\*b", "a*b"),
+            ("*a*b*", "xxaxxbxx"),
+            ("[\\]]", "]"),
+            ("a*", "a"),
+            ("", ""),
+            ("user:*:name", "user:12:name"),
+        ];
+        for (pattern, text) in yes {
+            assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+        let no: [(&str, &str); 7] = [
+            ("", "a"),
+            ("h?llo", "hllo"),
+            ("h[ae]llo", "hillo"),
+            ("h[^e]llo", "hello"),
+            ("a\\*b", "axb"),
+            ("a", "ab"),
+            ("*a", "ab"),
+        ];
+        for (pattern, text) in no {
+            assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+    }
+
+    #[test]
+    fn many_stars_do_not_take_exponential_time() {
+        let pattern = b"*a".repeat(200);
+        let text = vec![b'b'; 10_000];
+        assert!(!matches(&pattern, &text));
+        let mut steps = 1_000;
+        assert_eq!(matches_within(&pattern, &text, &mut steps), None);
+        assert_eq!(matches_within(b"*b", &text[..10], &mut 100), Some(true));
+    }
+}

@@ -1,0 +1,264 @@
+//! The part of a transaction on one core, from its first lock to its report.
+//!
+//! ```text
+//!   locks -> Copying -> Copied -+-> Running -+-> Writing -> Reporting
+//!                               +-> Locked --+
+//! ```
+//!
+//! Only the last core of a transaction runs it; the others stay locked until they get their writes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use gridkv_cluster::Token;
+use smallvec::SmallVec;
+
+use super::Core;
+use crate::commands::failure::Failure;
+use crate::disk_queue::{QueueId, Waiting};
+use crate::error::Error;
+use crate::job::Access;
+use crate::locks::{BranchId, Gated};
+use crate::transaction::commit::Commit;
+use crate::transaction::execution::{
+    Execution, Participants, Report, TransactionId, TransactionStep,
+};
+use crate::wait::{Holds, Wait, Waits};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum BranchState {
+    Copying,
+    /// Waits until the copies are durable: no write elsewhere may depend on one that a crash could take back.
+    Copied,
+    Running,
+    Locked,
+    Writing,
+    /// Has unlocked, and waits until its writes are durable.
+    Reporting,
+}
+
+struct Branch {
+    transaction: TransactionId,
+    participants: Participants,
+    state: BranchState,
+    access: Access,
+    tokens: SmallVec<[Token; 8]>,
+    /// While the transaction is on this core.
+    execution: Option<Box<Execution>>,
+    commit: Commit,
+    /// The locks, reads and logs that it waits for.
+    awaited_count: usize,
+    /// They keep the records in memory that were read for it.
+    tickets: Vec<Wait>,
+    holds: Holds,
+    failure: Option<Failure>,
+}
+
+#[derive(Default)]
+pub(super) struct Branches {
+    all: BTreeMap<BranchId, Box<Branch>>,
+    last_id: BranchId,
+    runnable: VecDeque<BranchId>,
+}
+
+impl Branches {
+    pub(super) fn has_runnable(&self) -> bool {
+        !self.runnable.is_empty()
+    }
+
+    /// Called when one of the things that a branch waits for has come, or has failed.
+    pub(super) fn wake(&mut self, id: BranchId, error: Option<Error>, tickets: Vec<Wait>) {
+        let branch = self.all.get_mut(&id).expect("a branch stays while it waits");
+        branch.tickets.extend(tickets);
+        branch.failure = branch.failure.take().or_else(|| error.map(Failure::from));
+        branch.awaited_count -= 1;
+        if branch.awaited_count == 0 {
+            self.runnable.push_back(id);
+        }
+    }
+
+    pub(super) fn on_commit(&mut self, id: BranchId, commit: Commit) {
+        // Its locks are gone if one of its cores has stopped.
+        let Some(branch) = self.all.get_mut(&id).filter(|it| it.state == BranchState::Locked)
+        else {
+            return;
+        };
+        (branch.commit, branch.state) = (commit, BranchState::Writing);
+        self.runnable.push_back(id);
+    }
+
+    /// Unlocks the branches whose writes may never come.
+    pub(super) fn on_stopped(&mut self, core: usize) {
+        let orphans = self.all.iter().filter(|(_, branch)| branch.participants.contains(&core));
+        for id in orphans.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.on_commit(id, Commit::default());
+        }
+    }
+
+    /// Lets no branch go on that would still use the stores.
+    pub(super) fn abandon_unwritten(&mut self) {
+        self.runnable.retain(|id| self.all[id].state == BranchState::Reporting);
+        let unwritten = self.all.values_mut().filter(|it| it.state < BranchState::Reporting);
+        unwritten.for_each(|branch| branch.awaited_count += 1);
+    }
+}
+
+impl Core {
+    pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
+        let (access, tokens) = (execution.access, execution.tokens(self.id));
+        let must_wait =
+            self.locks.is_closed() || tokens.iter().any(|it| self.is_taken(*it, access));
+        if must_wait && let Some((core, id)) = execution.retreat(self.id) {
+            self.send(core, TransactionStep::Commit(id, Commit::default()));
+        }
+        self.shards.prefetch(&tokens[..tokens.len().min(32)]);
+        self.branches.last_id.0 += 1;
+        let id = self.branches.last_id;
+        execution.stop(self.id).branch = Some(id);
+        let branch = Branch {
+            transaction: execution.id,
+            participants: execution.participants(),
+            state: BranchState::Copying,
+            access,
+            tokens,
+            execution: Some(execution),
+            commit: Commit::default(),
+            // The gate.
+            awaited_count: 1,
+            tickets: Vec::new(),
+            holds: Holds::new(),
+            failure: None,
+        };
+        self.branches.all.insert(id, Box::new(branch));
+        self.locks.arrive(if access == Access::Any { Gated::Core(id) } else { Gated::Keys(id) });
+        self.open_gate();
+    }
+
+    fn open_gate(&mut self) {
+        while let Some(work) = self.locks.admit() {
+            match work {
+                Gated::Keys(id) | Gated::Core(id) => self.lock(id),
+                Gated::Job(job) => self.start_here(job),
+            }
+        }
+    }
+
+    /// Locks the free keys, and queues for the others. That is one step, so two transactions are in the same order in
+    /// all queues.
+    fn lock(&mut self, id: BranchId) {
+        let branch = self.branches.all.get_mut(&id).expect("a branch stays while it waits");
+        for token in branch.tokens.iter().copied() {
+            if self.disk_queue.has(token) || self.locks.forbid(token, branch.access) {
+                branch.awaited_count += 1;
+                self.disk_queue.push(Some(token), Waiting::Branch(id, branch.access), Waits::new());
+            } else {
+                self.locks.lock(token, branch.access);
+            }
+        }
+        self.branches.wake(id, None, Vec::new());
+    }
+
+    /// Advances branches for as long as the turn may: at least one. Returns whether there was one.
+    pub(super) fn advance_transactions(&mut self) -> bool {
+        let has_runnable = self.branches.has_runnable();
+        while let Some(id) = self.branches.runnable.pop_front() {
+            let branch = self.branches.all.remove(&id).expect("a runnable branch exists");
+            if let Some(branch) = self.advance(id, branch) {
+                self.branches.all.insert(id, branch);
+            }
+            if self.effort().is_spent() {
+                break;
+            }
+        }
+        has_runnable
+    }
+
+    /// Advances a branch until it waits. Returns it unless it has ended.
+    fn advance(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
+        let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
+        if is_orphan && branch.state < BranchState::Writing {
+            branch.failure = Some(Error::Interrupted.into());
+        }
+        while branch.awaited_count == 0 && branch.state != BranchState::Locked {
+            if branch.state == BranchState::Reporting {
+                self.report(*branch);
+                return None;
+            }
+            let next = branch.failure.take().map_or_else(|| self.step(&mut branch), Err);
+            branch.holds.extend(self.shards.take_holds());
+            if next == Err(Failure::Store(Error::Busy)) {
+                self.pause(id, &mut branch);
+                break;
+            }
+            self.shards.forget_waits();
+            branch.state = *next.as_ref().unwrap_or(&BranchState::Reporting);
+            branch.failure = next.err();
+            if branch.state == BranchState::Reporting {
+                self.unlock(&mut branch);
+            }
+            branch.awaited_count = branch.holds.len();
+            branch.holds.drain(..).for_each(|hold| self.commit_queue.branch(hold, id));
+        }
+        Some(branch)
+    }
+
+    /// Does the work of the branch's state, and returns the next one.
+    fn step(&mut self, branch: &mut Branch) -> Result<BranchState, Failure> {
+        let Some(execution) =
+            branch.execution.as_mut().filter(|_| branch.state != BranchState::Writing)
+        else {
+            branch.commit.resume(&mut self.shards)?;
+            return Ok(BranchState::Reporting);
+        };
+        if branch.state == BranchState::Copying {
+            execution.copy(self.id, &mut self.shards)?;
+            return Ok(BranchState::Copied);
+        }
+        if let Some(core) = execution.next_core() {
+            let execution = branch.execution.take().expect("the transaction is on this core");
+            self.send(core, TransactionStep::Visit(execution));
+            return Ok(BranchState::Locked);
+        }
+        branch.state = BranchState::Running;
+        execution.run(&mut self.shards)?;
+        branch.commit = std::mem::take(&mut execution.stop(self.id).commit);
+        Ok(BranchState::Writing)
+    }
+
+    /// Lets a branch wait for the disk, or for the next turn if it lacks nothing.
+    fn pause(&mut self, id: BranchId, branch: &mut Branch) {
+        let waits = self.shards.take_waits();
+        if waits.is_empty() {
+            return self.branches.runnable.push_back(id);
+        }
+        branch.awaited_count = 1;
+        self.disk_queue.push(None, Waiting::Branch(id, branch.access), waits);
+    }
+
+    /// Releases the locks here. The last core also sends the others their writes: none, if its own have failed.
+    fn unlock(&mut self, branch: &mut Branch) {
+        if let Some(execution) = &mut branch.execution {
+            for stop in execution.stops.iter_mut().filter(|stop| stop.core != self.id) {
+                let Some(id) = stop.branch else { continue };
+                let commit = std::mem::take(&mut stop.commit);
+                let commit = if branch.failure.is_none() { commit } else { Commit::default() };
+                execution.report_count += usize::from(!commit.is_empty());
+                self.links.send(stop.core, TransactionStep::Commit(id, commit));
+            }
+        }
+        branch.tokens.iter().for_each(|token| self.locks.unlock(*token));
+        if self.disk_queue.len() > 0 {
+            branch.tokens.iter().for_each(|token| self.run_queue(QueueId::Key(*token)));
+        }
+        branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));
+        self.locks.leave();
+        self.open_gate();
+    }
+
+    fn report(&mut self, Branch { transaction, execution, commit, failure, .. }: Branch) {
+        if execution.is_some() || !commit.is_empty() {
+            let (number, has_written) = (transaction.number, commit.has_written());
+            let report = Report { number, failure, has_written, execution };
+            self.send(transaction.home, TransactionStep::Report(report));
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The way of work on one key: it runs at once, or waits for its turn and the disk; then its answer waits for the log.
+
+use gridkv_cluster::Token;
+
+use super::{Core, CoreOutput};
+use crate::account::Effort;
+use crate::commands::Flag;
+use crate::commands::failure::Failure;
+use crate::commit_queue::HeldAnswers;
+use crate::disk_queue::{QueueId, Waiting};
+use crate::error::Error;
+use crate::forward::{Answers, Requests};
+use crate::job::{Access, Job};
+use crate::locks::Gated;
+use crate::replication::Incoming;
+use crate::reply_to::{Asker, Part, Waiter};
+use crate::request::{About, Request};
+use crate::shard::Shard;
+use crate::wait::{Done, Hold, HoldState, Holds};
+
+impl Core {
+    /// Runs the part of a request for one key, whichever core or node has to. If that is possible at once, the answer is
+    /// appended to `out`. Otherwise the result is `None`, and the answer goes to `asker` later.
+    #[inline]
+    pub fn run(
+        &mut self,
+        about: About,
+        arguments: &[&[u8]],
+        asker: Asker,
+        out: &mut Vec<u8>,
+    ) -> Option<Done<Part>> {
+        let About { command, protocol, token, .. } = about;
+        if self.shards.owns(token) {
+            let run = |shard: &mut Shard| command.run_part(shard, token, arguments, out, protocol);
+            if let Some(done) = self.attempt(token, command.access(), run) {
+                return Some(done);
+            }
+        }
+        self.run_later(about, arguments, asker);
+        None
+    }
+
+    /// Runs work on a key of this core, unless it has to wait: for replicas, earlier work, a lock or the disk. After
+    /// `None` nothing has changed, and the caller hands the same work to [`Core::defer`].
+    #[inline]
+    pub fn attempt<T>(
+        &mut self,
+        token: Token,
+        access: Access,
+        work: impl FnOnce(&mut Shard) -> T,
+    ) -> Option<Done<T>> {
+        if self.machine.is_some() || self.is_taken(token, access) {
+            return None;
+        }
+        self.shards.of(token).attempt(work)
+    }
+
+    /// True when new work on a key has to wait for its turn.
+    #[inline]
+    pub(super) fn is_taken(&self, token: Token, access: Access) -> bool {
+        self.disk_queue.has(token) || self.locks.forbid(token, access)
+    }
+
+    fn run_later(&mut self, about: About, arguments: &[&[u8]], asker: Asker) {
+        let owner = self.shards.core_of(about.token);
+        if owner != self.id {
+            let Asker::Client(waiter) = asker else { unreachable!("a request is forwarded once") };
+            if self.links.is_stopped(owner) {
+                return self.fail(asker, &Failure::CoreStopped);
+            }
+            return self.links.request(owner, waiter, about, arguments);
+        }
+        let request = Request::new(&self.waiting, asker, about, arguments);
+        match &mut self.machine {
+            Some(machine) => machine.ask(Incoming::request(request, about.level)),
+            None => self.disk_queue.push(
+                Some(about.token),
+                Waiting::Request(request),
+                self.shards.take_waits(),
+            ),
+        }
+    }
+
+    /// Lets a job wait for whatever has kept [`Core::attempt`] from doing its work.
+    pub fn defer(&mut self, job: Box<dyn Job>) {
+        match (&mut self.machine, job.access()) {
+            (Some(machine), Access::Read | Access::Write) => machine.ask(Incoming::job(job)),
+            _ => self.disk_queue.push(job.token(), Waiting::Job(job), self.shards.take_waits()),
+        }
+    }
+
+    /// Runs a job, now or later. Its key, if it has one, belongs to this core.
+    pub fn start(&mut self, job: Box<dyn Job>) {
+        match job.access() {
+            Access::Read | Access::Write if self.machine.is_some() => self.defer(job),
+            Access::Any if self.has_locks() => self.locks.arrive(Gated::Job(job)),
+            _ => self.start_here(job),
+        }
+    }
+
+    pub(super) fn start_here(&mut self, mut job: Box<dyn Job>) {
+        let is_taken = job.token().is_some_and(|token| self.is_taken(token, job.access()));
+        let holds = if is_taken { None } else { self.run_job(&mut *job) };
+        match holds {
+            Some(holds) => self.finish(job, holds),
+            None => self.defer(job),
+        }
+    }
+
+    /// Returns `None` when the job has to be run again.
+    fn run_job(&mut self, job: &mut dyn Job) -> Option<Holds> {
+        job.run(&mut self.shards);
+        if !job.can_wait() {
+            self.shards.forget_waits();
+        }
+        let holds = self.shards.take_holds();
+        (!self.shards.iter().any(Shard::lacks_something)).then_some(holds)
+    }
+
+    /// Serves another core's batch: all of it, or as much as one turn may. The driver offers the rest again, before any
+    /// later batch.
+    pub fn serve(&mut self, batch: &mut Requests) {
+        let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
+        batch.for_each(self, prefetch, |core, asker, about, arguments| {
+            let begun_at =
+                (!about.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
+            core.serve_one(asker, about, arguments);
+            core.effort().add(Effort::REQUEST);
+            begun_at.inspect(|begun_at| core.effort().add_since(*begun_at));
+            !core.effort().is_spent()
+        });
+    }
+
+    fn serve_one(&mut self, asker: Asker, about: About, arguments: &[&[u8]]) {
+        let Asker::Core { core, id } = asker else { unreachable!("a batch comes from a core") };
+        // The value is copied once, into the batch that goes back.
+        let mut out = std::mem::take(self.links.answer_buffer(core));
+        let before = out.len();
+        match self.run(about, arguments, asker, &mut out) {
+            None => {}
+            Some(Done { result, hold: None }) => {
+                self.links.end_answer(core, id, result, out.len() - before)
+            }
+            Some(done) => {
+                self.answer_when_durable(asker, &done, &out[before..]);
+                out.truncate(before);
+            }
+        }
+        *self.links.answer_buffer(core) = out;
+    }
+
+    /// Matches the answers of another core with the clients that wait for them.
+    pub fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(Waiter, Part, &'a [u8])> {
+        self.links.take_answers(batch)
+    }
+
+    /// Runs the entries of a queue in order, until one has to wait.
+    pub(super) fn run_queue(&mut self, queue: QueueId) {
+        while let Some(mut entry) = self.disk_queue.pop(queue, |work| match queue {
+            QueueId::Key(token) => !self.locks.forbid(token, work.access()),
+            QueueId::Keyless(_) => true,
+        }) {
+            if let Waiting::Branch(id, access) = entry.work {
+                if let QueueId::Key(token) = queue {
+                    self.locks.lock(token, access);
+                }
+                self.branches.wake(id, entry.error, entry.tickets);
+            } else if let Some(work) = self.run_again(entry.work, entry.error.take()) {
+                entry.work = work;
+                return self.disk_queue.put_back(queue, entry, self.shards.take_waits());
+            } else {
+                entry.tickets.into_iter().for_each(|ticket| self.shards.release(ticket));
+            }
+        }
+    }
+
+    /// Runs work that has waited, or fails it. Returns it if it has to wait again.
+    fn run_again(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
+        match (work, error) {
+            (Waiting::Branch(..), _) => unreachable!("a branch is woken"),
+            (Waiting::Request(request), Some(error)) => self.fail(request.asker, &error.into()),
+            (Waiting::Request(request), None) => {
+                let mut out = Vec::new();
+                let done = self.shards.of(request.token).attempt(|it| request.run(it, &mut out));
+                let Some(done) = done else { return Some(Waiting::Request(request)) };
+                match request.asker {
+                    Asker::Client(waiter) if done.hold.is_none() => {
+                        self.outputs.push_back(CoreOutput::Part(waiter, done.result, out));
+                    }
+                    asker => self.answer_when_durable(asker, &done, &out),
+                }
+            }
+            (Waiting::Job(job), Some(error)) => job.finish(Err(error)),
+            (Waiting::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
+            // Keys that it may use were locked while it waited.
+            (Waiting::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
+                self.locks.arrive(Gated::Job(job));
+            }
+            (Waiting::Job(mut job), None) => match self.run_job(&mut *job) {
+                Some(holds) => self.finish(job, holds),
+                None => return Some(Waiting::Job(job)),
+            },
+        }
+        None
+    }
+
+    /// Sends the answer that [`Core::run`] has returned, as soon as it may leave.
+    pub fn answer_when_durable(&mut self, asker: Asker, done: &Done<Part>, bytes: &[u8]) {
+        match done.hold {
+            None => self.answer(asker, done.result, bytes),
+            Some(hold) => self.commit_queue.part(hold, asker, done.result, bytes),
+        }
+    }
+
+    /// Asks for [`CoreOutput::Decided`], for a connection that keeps a held reply in its own queue.
+    pub fn hold_connection(&mut self, hold: Hold, connection: u64) {
+        self.commit_queue.connection(hold, connection);
+    }
+
+    /// Finishes a job that has run, once `holds` are durable. If there are any, that happens in a later call.
+    pub fn finish(&mut self, job: Box<dyn Job>, holds: Holds) {
+        if holds.is_empty() { job.finish(Ok(())) } else { self.commit_queue.job(job, holds) }
+    }
+
+    pub(super) fn release(&mut self, hold: Hold, answers: HeldAnswers) {
+        let state = self.shards.standing(hold);
+        assert_ne!(state, HoldState::Waiting, "answers are released when their log is decided");
+        let error = (state == HoldState::Lost).then_some(Error::NotDurable);
+        for (asker, part, bytes) in answers.parts() {
+            match error.clone() {
+                Some(error) => self.fail(asker, &error.into()),
+                None => self.answer(asker, part, bytes),
+            }
+        }
+        for (job, holds) in answers.jobs {
+            match error.clone() {
+                Some(error) => job.finish(Err(error)),
+                None => self.finish(job, holds),
+            }
+        }
+        for id in answers.branches {
+            self.branches.wake(id, error.clone(), Vec::new());
+        }
+        self.outputs.extend(answers.connections.into_iter().map(CoreOutput::Decided));
+    }
+
+    pub(super) fn answer(&mut self, asker: Asker, part: Part, bytes: &[u8]) {
+        match asker {
+            Asker::Client(waiter) => {
+                self.outputs.push_back(CoreOutput::Part(waiter, part, bytes.to_vec()))
+            }
+            Asker::Core { core, id } => self.links.answer(core, id, part, bytes),
+            Asker::Peer { .. } => unreachable!("the replication answers peers"),
+        }
+    }
+
+    pub(super) fn fail(&mut self, asker: Asker, failure: &Failure) {
+        self.answer(asker, Part::Failed, failure.to_string().as_bytes());
+    }
+}

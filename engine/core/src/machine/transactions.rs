@@ -1,0 +1,279 @@
+//! The transactions of this core's clients, from their start to their reply: see [`transaction`](crate::transaction).
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use gridkv_cluster::Token;
+use smallvec::SmallVec;
+
+use super::{Core, CoreOutput};
+use crate::account::Weight;
+use crate::commands::Command;
+use crate::commands::failure::Failure;
+use crate::commands::scope::{Bench, Rights, run_request};
+use crate::error::{Error, Outcome};
+use crate::forward::TransactionSteps;
+use crate::job::Access;
+use crate::reply_to::Waiter;
+use crate::resp::{Protocol, Reply};
+use crate::shards::Shards;
+use crate::transaction::execution::{
+    Execution, Participants, Report, TransactionId, TransactionStep,
+};
+use crate::transaction::{Progress, Transaction};
+use crate::wait::Done;
+
+/// A transaction with more keys would not end within a turn, so that the attempt would be wasted.
+const KEY_COUNT_AT_ONCE: usize = 4_096;
+
+/// Receives the reply to a transaction that no connection has sent.
+pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
+
+enum Receiver {
+    Client { waiter: Waiter, is_multi: bool, reply_count: usize },
+    Callback(OnEnd),
+}
+
+/// A transaction without a reply yet.
+struct Open {
+    receiver: Receiver,
+    participants: Participants,
+    /// The reports so far, as one.
+    sum: Report,
+    report_count: usize,
+    _weight: Weight,
+}
+
+#[derive(Default)]
+pub(super) struct Transactions {
+    open: BTreeMap<u64, Open>,
+    begun_count: u64,
+}
+
+impl Transactions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+}
+
+/// A command that runs as one with all of its keys, while its words are still in the input.
+#[derive(Clone, Copy, Debug)]
+pub struct AtomicRequest<'a> {
+    /// A script, or a command on several keys.
+    pub command: &'static Command,
+    /// With the command's name.
+    pub words: &'a [&'a [u8]],
+    /// The protocol of the reply.
+    pub protocol: Protocol,
+    /// The rights of a script; `None` for all.
+    pub rights: Option<&'a dyn Rights>,
+}
+
+impl Core {
+    /// Runs a transaction on keys without copies on other nodes. If that is possible at once, the result is its reply.
+    /// Otherwise [`CoreOutput::Reply`] follows.
+    ///
+    /// Transactions do not travel with other requests: the client's earlier ones must have been answered.
+    pub fn transact(&mut self, transaction: Transaction, waiter: Waiter) -> Option<Done<Vec<u8>>> {
+        let mut progress = Progress::default();
+        let keys = transaction.keys().map(|(key, _)| key);
+        let run = |shards: &mut Shards| transaction.resume(Bench::core(shards), &mut progress);
+        let Some(Done { result, hold }) = self.attempt_on_keys(keys, transaction.access(), run)
+        else {
+            self.begin(transaction, waiter);
+            return None;
+        };
+        let refuse = |error: Error| refusal(&error.into(), transaction.is_multi());
+        Some(Done { result: result.map_or_else(refuse, |()| progress.out), hold })
+    }
+
+    /// Runs a transaction of one request without copying it, and appends the reply to `out`. After `None` nothing has
+    /// changed, and the request goes to [`Core::begin`].
+    pub fn attempt_atomic(
+        &mut self,
+        request: AtomicRequest<'_>,
+        out: &mut Vec<u8>,
+    ) -> Option<Done<()>> {
+        let AtomicRequest { command, words, protocol, rights } = request;
+        let before = out.len();
+        let run = |shards: &mut Shards| {
+            let bench = &mut Bench::core(shards).with_rights_of(rights);
+            bench.may_pause = true;
+            run_request(command, words, bench, protocol, out)
+        };
+        let done = self.attempt_on_keys(command.keys_of(words).into_iter(), command.access(), run);
+        if done.as_ref().is_none_or(|done| done.result.is_err()) {
+            out.truncate(before);
+        }
+        let Done { result, hold } = done?;
+        if let Err(error) = result {
+            out.extend(refusal(&error.into(), false));
+        }
+        Some(Done { result: (), hold })
+    }
+
+    /// Like [`Core::attempt`], for work that writes several keys as one. It needs no locks, as nothing runs in between.
+    fn attempt_on_keys<'k>(
+        &mut self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        access: Access,
+        work: impl FnOnce(&mut Shards) -> Result<(), Error>,
+    ) -> Option<Done<Result<(), Error>>> {
+        let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
+        for token in keys.map(|key| self.shards.token_key().token(key)) {
+            assert!(self.machine.is_none(), "replicated keys change one by one");
+            if !self.shards.owns(token)
+                || self.is_taken(token, access)
+                || tokens.len() == KEY_COUNT_AT_ONCE
+            {
+                return None;
+            }
+            tokens.push(token);
+        }
+        // A reply in the queue of a connection waits for one log at most.
+        let shard = |token: &Token| self.shards.layout().shard_of(*token);
+        let has_two_logs =
+            self.shards.have_logs() && tokens.iter().any(|it| shard(it) != shard(&tokens[0]));
+        if has_two_logs || self.locks.is_closed() {
+            return None;
+        }
+        if tokens.len() > 1 {
+            self.shards.prefetch(&tokens);
+        }
+        let result = if access == Access::Read {
+            work(&mut self.shards)
+        } else {
+            self.shards.in_block(work)
+        };
+        self.shards.forget_waits();
+        let hold = self.shards.take_holds().pop();
+        (result != Err(Error::Busy)).then_some(Done { result, hold })
+    }
+
+    /// Sends a client's transaction on its way. [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
+    pub fn begin(&mut self, transaction: Transaction, waiter: Waiter) {
+        let is_multi = transaction.is_multi();
+        let reply_count = if is_multi { 1 } else { transaction.request_count() };
+        let execution = Execution::new(self.next_id(), transaction, &self.shards);
+        self.open(execution, Receiver::Client { waiter, is_multi, reply_count });
+    }
+
+    /// Like [`Core::begin`], for a caller without a connection.
+    pub fn begin_with(&mut self, transaction: Transaction, on_end: OnEnd) {
+        let execution = Execution::new(self.next_id(), transaction, &self.shards);
+        self.open(execution, Receiver::Callback(on_end));
+    }
+
+    /// Removes all keys of a node that is in no cluster. The reply is empty.
+    pub fn flush(&mut self, on_end: OnEnd) {
+        let execution = Execution::of_flush(self.next_id(), &self.shards);
+        self.open(execution, Receiver::Callback(on_end));
+    }
+
+    fn next_id(&mut self) -> TransactionId {
+        self.transactions.begun_count += 1;
+        TransactionId { home: self.id, number: self.transactions.begun_count }
+    }
+
+    fn open(&mut self, execution: Box<Execution>, receiver: Receiver) {
+        let number = execution.id.number;
+        let mut open = Open {
+            receiver,
+            participants: execution.participants(),
+            sum: Report { number, failure: None, has_written: false, execution: None },
+            report_count: 0,
+            _weight: self.waiting.weigh(execution.transaction.memory_bytes()),
+        };
+        if let Some(&core) = open.participants.iter().find(|core| self.links.is_stopped(**core)) {
+            open.sum.failure = Some(Error::CoreStopped { core }.into());
+            open.sum.execution = Some(execution);
+            return self.reply(open);
+        }
+        self.transactions.open.insert(number, open);
+        self.send(execution.first_core(), TransactionStep::Visit(execution));
+        self.advance_transactions();
+    }
+
+    /// Handles the messages of transactions from another core. They release locks, so a driver never puts them off.
+    pub fn take_steps(&mut self, steps: TransactionSteps) {
+        steps.0.into_iter().for_each(|step| self.send(self.id, step));
+        self.advance_transactions();
+    }
+
+    pub(super) fn send(&mut self, core: usize, step: TransactionStep) {
+        match step {
+            step if core != self.id => self.links.send(core, step),
+            TransactionStep::Visit(execution) => self.on_visit(execution),
+            TransactionStep::Commit(id, commit) => self.branches.on_commit(id, commit),
+            TransactionStep::Report(report) => self.on_report(report),
+        }
+    }
+
+    fn on_report(&mut self, report: Report) {
+        // It has failed already if one of its cores has stopped.
+        let Entry::Occupied(mut entry) = self.transactions.open.entry(report.number) else {
+            return;
+        };
+        let Open { sum, report_count, .. } = entry.get_mut();
+        *report_count += 1;
+        sum.has_written |= report.has_written;
+        sum.failure = sum.failure.take().or(report.failure);
+        sum.execution = sum.execution.take().or(report.execution);
+        if sum.execution.as_ref().is_some_and(|it| it.report_count == *report_count) {
+            let open = entry.remove();
+            self.reply(open);
+        }
+    }
+
+    fn reply(&mut self, Open { receiver, mut sum, .. }: Open) {
+        let result = match sum.failure {
+            None => {
+                let execution = sum.execution.as_mut().expect("the last core has reported");
+                Ok(std::mem::take(&mut execution.progress.out))
+            }
+            Some(Failure::Store(error))
+                if sum.has_written && error.outcome() == Outcome::NotApplied =>
+            {
+                Err(Error::Partly(Box::new(error)).into())
+            }
+            Some(failure) => Err(failure),
+        };
+        let declined = sum.execution.filter(|it| it.transaction.declined_above.is_some());
+        let output = match (receiver, result, declined) {
+            (Receiver::Callback(on_end), result, _) => return on_end(result),
+            (Receiver::Client { waiter, .. }, Ok(reply), _) => CoreOutput::Reply(waiter, reply),
+            (Receiver::Client { waiter, .. }, Err(_), Some(reads)) => {
+                CoreOutput::Declined(waiter, Box::new(reads.transaction))
+            }
+            (Receiver::Client { waiter, is_multi, reply_count }, Err(failure), None) => {
+                CoreOutput::Reply(waiter, refusal(&failure, is_multi).repeat(reply_count))
+            }
+        };
+        self.outputs.push_back(output);
+    }
+
+    /// Ends the transactions that need a core that has stopped.
+    pub(super) fn abort_transactions(&mut self, core: usize) {
+        for (number, mut open) in std::mem::take(&mut self.transactions.open) {
+            if open.participants.contains(&core) {
+                open.sum.failure = Some(Error::Interrupted.into());
+                self.reply(open);
+            } else {
+                self.transactions.open.insert(number, open);
+            }
+        }
+        self.branches.on_stopped(core);
+        self.advance_transactions();
+    }
+}
+
+/// The reply to a transaction that has failed as a whole.
+fn refusal(failure: &Failure, is_multi: bool) -> Vec<u8> {
+    let (mut text, mut out) = (failure.to_string(), Vec::new());
+    if is_multi && !text.starts_with("UNKNOWN ") {
+        text.insert_str(0, "EXECABORT Transaction discarded because of: ");
+    }
+    // Errors are the same in both protocols.
+    Reply::new(&mut out, Protocol::Resp2).error(text);
+    out
+}

@@ -1,0 +1,90 @@
+//! A core's part in comparing its copies with those of its peers: see [`gridkv_cluster::anti_entropy`].
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::anti_entropy::{self, Compared, Output, Stats};
+use gridkv_cluster::wire::comparison::first_token;
+use gridkv_cluster::wire::message::{Ask, AskKind};
+use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
+
+use super::{Machine, place};
+use crate::shard::Shard;
+use crate::shards::Shards;
+
+/// The versions that the core's shards have accepted.
+pub(super) struct Versions<'a>(pub(super) &'a Shards);
+
+impl anti_entropy::Versions for Versions<'_> {
+    fn walk_versions(
+        &self,
+        span: (Token, Token),
+        budget: usize,
+        visit: &mut dyn FnMut(Token, Version),
+    ) -> Option<Token> {
+        let shard = ShardRange::owner(span.0, self.0.layout().shard_count);
+        let shard = self.0.iter().find(|it| it.index() == shard.0);
+        shard.expect("who compares asks for its own shards").walk_versions(span, budget, visit)
+    }
+
+    fn are_damaged(&self) -> bool {
+        self.0.iter().any(Shard::is_damaged)
+    }
+}
+
+/// The token that a request is about: that of a key, or the first of a range.
+pub(super) fn token_of(token_key: &TokenKey, ask: &Ask, mutation: &Mutation<'_>) -> Token {
+    let first = if ask.kind == AskKind::Compare { first_token(mutation) } else { None };
+    first.unwrap_or_else(|| token_key.token(mutation.key))
+}
+
+impl Machine {
+    /// Begins comparisons that are due, and continues others. Returns whether there was anything to
+    /// do.
+    pub(super) fn go_on_comparing(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.anti_entropy.go_on(now, &Versions(shards));
+        let mut has_work = false;
+        while let Some(output) = self.anti_entropy.poll_output() {
+            has_work = true;
+            match output {
+                Output::Ask { to, token, ask, question } => {
+                    let to = self.state.as_ref().and_then(|state| place(state, to, token));
+                    let ask = to.map(|to| super::Output::Ask { to, ask, mutation: question });
+                    self.outputs.extend(ask);
+                }
+                Output::Merge { ask, record } => self.local.push_back((ask, record)),
+                // These three are repeated. What was deleted must not come back after a crash.
+                Output::Whole { .. } | Output::Settled(..) | Output::Filled(_)
+                    if !self.has_forgotten(shards) => {}
+                Output::Whole { unsure_count } => {
+                    self.outputs.push_back(super::Output::Whole { unsure_count });
+                }
+                Output::Settled(round, floor) => {
+                    self.tell_when_durable(now, shards, (round, floor));
+                }
+                Output::Forget(token, version) => self.forget_deleted(token, version),
+                Output::Filled(filled) => self.outputs.push_back(super::Output::Filled(filled)),
+            }
+        }
+        has_work
+    }
+
+    /// Starts to compare all copies with all peers.
+    pub fn compare_all(&mut self, now: Instant) {
+        self.anti_entropy.compare_all(now);
+    }
+
+    /// Counters of this core's comparisons, since it was started.
+    pub const fn comparison_stats(&self) -> Stats {
+        self.anti_entropy.stats()
+    }
+
+    /// The progress of the comparisons with each peer.
+    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
+        self.anti_entropy.compared(now)
+    }
+
+    /// The number of the core's parts of slots that lack nothing, and the number of all parts.
+    pub fn whole_count(&self) -> (usize, usize) {
+        self.anti_entropy.whole_count()
+    }
+}

@@ -1,0 +1,113 @@
+//! Removes records that this node does not keep, a bounded piece in each turn: slots that other nodes keep from now on,
+//! and keys that were deleted while this node's store lost the deletion.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Token, Version};
+use gridkv_storage::LogPosition;
+
+use super::Machine;
+use crate::shards::Shards;
+
+/// Number of entries that a turn looks at.
+const TURN_COUNT: usize = 512;
+/// Number of ranges that a turn goes through, if they are empty.
+const TURN_RANGE_COUNT: usize = 256;
+/// Pause after a log had no room.
+const AGAIN: Duration = Duration::from_millis(10);
+
+/// The records to remove.
+#[derive(Debug, Default)]
+pub(super) struct Leaving {
+    /// The token from which the core continues to look for slots.
+    at: Option<Token>,
+    /// Tokens of deleted keys, and the versions of the records that are left.
+    deleted: VecDeque<(Token, Version)>,
+    /// The ends of the logs when the last of these was removed.
+    removed_at: Vec<LogPosition>,
+    /// Time of the next attempt.
+    again_at: Instant,
+}
+
+impl Leaving {
+    /// When to go on, if there is more to remove.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let has_more = self.at.is_some() || !self.deleted.is_empty();
+        has_more.then_some(self.again_at)
+    }
+}
+
+impl Machine {
+    /// Starts to look through all slots, as some may now belong to other nodes.
+    pub(super) fn forget_what_left(&mut self, shards: &Shards) {
+        // A node that is no member keeps its data.
+        let is_member = self.state.as_ref().is_some_and(|state| state.own.is_some());
+        self.leaving.at = shards.ends().map(|(first, _)| first).filter(|_| is_member);
+    }
+
+    /// Removes the record of a deleted key, unless another one replaces it before.
+    pub(super) fn forget_deleted(&mut self, token: Token, version: Version) {
+        self.leaving.deleted.push_back((token, version));
+    }
+
+    /// Whether all deleted keys are removed for good.
+    pub(super) fn has_forgotten(&self, shards: &Shards) -> bool {
+        let mut logs = shards.iter().zip(&self.leaving.removed_at);
+        self.leaving.deleted.is_empty() && logs.all(|(shard, position)| shard.is_durable(*position))
+    }
+
+    /// Removes some of these records.
+    pub(super) fn go_on_forgetting(&mut self, now: Instant, shards: &mut Shards) {
+        if self.leaving.due_at().is_none_or(|at| at > now) {
+            return;
+        }
+        let had_deleted = !self.leaving.deleted.is_empty();
+        let count = self.leaving.deleted.len().min(TURN_COUNT);
+        for (token, version) in self.leaving.deleted.drain(..count).collect::<Vec<_>>() {
+            let (shard, mut there) = (shards.of(token), Vec::new());
+            shard.walk_versions((token, token), 1, &mut |_, version| there.push(version));
+            // A write that came since then stays. There is one record, so a budget of one is enough.
+            if there == [version] && shard.forget(token, token, 1).is_some() {
+                self.leaving.deleted.push_back((token, version));
+                self.leaving.again_at = now + AGAIN;
+            }
+        }
+        if had_deleted {
+            self.leaving.removed_at =
+                shards.iter_mut().map(|shard| shard.request_commit()).collect();
+        }
+        self.forget_slots(now, shards);
+    }
+
+    fn forget_slots(&mut self, now: Instant, shards: &mut Shards) {
+        let Some(at) = self.leaving.at else { return };
+        let Some(state) = self.state.as_ref() else { return };
+        let Some((own, (_, end))) = state.own.zip(shards.ends()) else { return };
+        let mut next = Some(at);
+        // Most ranges are empty by now.
+        let mut left = TURN_RANGE_COUNT;
+        while let Some(first) = next.filter(|first| *first <= end) {
+            if left == 0 {
+                break;
+            }
+            let last = state.placement.run_end(first).min(end);
+            next = last.next();
+            if !state.placement.set(first).nodes().contains(&own) {
+                left -= 1;
+                // The end of a shard is one of its ranges, too.
+                let last = last.min(shards.of(first).range().last());
+                next = last.next();
+                if let Some(after) = shards.of(first).forget(first, last, TURN_COUNT) {
+                    if after == first {
+                        self.leaving.again_at = now + AGAIN;
+                    }
+                    next = Some(after);
+                    break;
+                }
+            }
+        }
+        assert!(next.is_none_or(|next| next >= at), "it does not go back");
+        self.leaving.at = next.filter(|next| *next <= end);
+    }
+}

@@ -1,0 +1,701 @@
+//! One core's part of a node in a cluster, without I/O. Clients' requests become operations of the
+//! coordinator, or go to another node; peers' requests are answered by the core's own replicas.
+//!
+//! ```text
+//!   clients --ask--> incoming --> staged on its shard --> coordinator ----> asks to peers
+//!                        |                                 ^    |  |
+//!                        |                     peers' replies   |  +-----> sync log
+//!                        |                                      v own
+//!                        +--> handed to another node        own replicas <-- peers' asks
+//! ```
+//!
+//! - [`commands`]: turns clients' commands into operations
+//! - [`handing`]: hands changes to a node that proposes them better
+//! - [`clearing`]: removes keys here after they were removed from all nodes
+//! - [`comparing`]: finds copies that differ from those of peers, and repairs them
+//! - [`leaving`]: removes slots that other nodes keep
+//! - [`collecting`]: removes tombstones
+//! - [`readiness`]: whether requests at `quorum` would be served
+//! - [`traces`]: times of single operations
+//!
+//! Events reach it through [`Core::replicate`](crate::machine::Core::replicate), which takes its outputs.
+//!
+//! # Invariants
+//!
+//! - Every command that was requested ends once: with its answer, or with [`Output::CommandReply`].
+//! - The coordinator's outputs for one event are carried out before it gets the next.
+//! - An answer to a coordinator leaves when the log is durable up to the position that it needs:
+//!   see [`gridkv_storage::replicated`].
+
+mod clearing;
+pub(crate) mod collecting;
+mod commands;
+mod comparing;
+pub(crate) mod handing;
+mod leaving;
+mod marks;
+pub mod readiness;
+pub mod traces;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::anti_entropy::{self, AntiEntropy};
+use gridkv_cluster::member::State;
+use gridkv_cluster::replication::{
+    self, Archive, Config, Context, Coordinator, OpId, Quorums, Standing, View,
+};
+use gridkv_cluster::topology::agreement::Survey;
+use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
+use gridkv_cluster::{
+    HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,
+    WallTime, mutation,
+};
+use gridkv_storage::ReadError;
+use gridkv_storage::replicated::Answer;
+use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
+use rkyv::util::AlignedVec;
+use smallvec::SmallVec;
+
+use self::clearing::Clearing;
+use self::collecting::Collecting;
+use self::commands::Pending;
+use self::handing::{Handing, KNOWN_AFTER};
+use self::leaving::Leaving;
+use self::marks::Marks;
+use self::traces::{Part as Traced, Traces};
+use crate::account::Account;
+use crate::error::Error;
+use crate::job::Job;
+use crate::reply_to::{Asker, LinkId, Part, Source};
+use crate::shard::Shard;
+use crate::shards::Shards;
+use crate::wait::Wait;
+
+pub(crate) use self::commands::Incoming;
+pub use self::commands::Lookups;
+
+/// A core has a turn at least every tenth of a second. If it had none for this long, its node stood
+/// still, and other nodes may have given it up.
+const STOOD_STILL: Duration = Duration::from_millis(500);
+
+/// Time after such a pause in which all messages that had arrived by then are read.
+const FLUSHED_AFTER: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A shard of a peer.
+pub struct Place {
+    /// The peer's number.
+    pub node: NodeId,
+    /// The peer's present address.
+    pub address: SocketAddr,
+    /// The shard's number in the peer.
+    pub shard: u16,
+}
+
+/// An action for the driver.
+#[expect(missing_docs, reason = "each variant's text explains its fields")]
+pub enum Output {
+    /// Send a message to a peer's replica. If it cannot be sent, call [`Machine::on_lost`] after
+    /// all outputs.
+    Ask { to: Place, ask: Ask, mutation: Archive },
+    /// Send an answer to a peer's coordinator.
+    Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
+    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Machine::on_unsent`].
+    Command { to: Place, id: u64, entry: Vec<u8> },
+    /// Send the reply to a peer's command.
+    CommandReply { link: LinkId, entry: Vec<u8> },
+    /// Tell the node's membership that this core lacks nothing any more that peers have. `unsure_count`
+    /// is the number of parts of which all replicas may have lacked something.
+    Whole { unsure_count: usize },
+    /// Tell the membership that this core has filled slots that are moving here.
+    Filled(Vec<Filled>),
+    /// Tell the membership that this core has compared all its copies in a round of the collection.
+    Settled(Settled),
+    /// Tell the membership that the store of that number has lost acknowledged writes.
+    Doubted(u64),
+    /// Log a part of a traced operation.
+    Traced(traces::Span),
+}
+
+/// Work of this node's own that has ended.
+pub(crate) enum Ended {
+    Request { asker: Asker, part: Part, bytes: Vec<u8> },
+    Job { job: Box<dyn Job>, end: Result<(), Error> },
+}
+
+/// The settings of a core's replication.
+#[derive(Clone, Copy, Debug)]
+pub struct Parts {
+    /// The settings of the coordinator.
+    pub config: Config,
+    /// Interval at which all copies are compared.
+    pub repair_interval: Duration,
+    /// Largest number of slots whose copies are compared at a time: a power of two.
+    pub section_slots: u16,
+    /// Largest number of bytes of copies that are fetched in a second.
+    pub move_rate: Option<u64>,
+    /// Size of the log of latest writes, from which peers catch up.
+    pub sync_log_bytes: usize,
+    /// Seed of all random choices.
+    pub seed: u64,
+}
+
+/// One core's part of a node in a cluster.
+pub struct Machine {
+    coordinator: Coordinator,
+    log: SyncLog,
+    reader: SyncReader,
+    request_timeout: Duration,
+    drift_max: Duration,
+    /// The numbers of replicas that `quorum` asks for writes and reads, where they are not a
+    /// majority.
+    quorums: Quorums,
+    state: Option<State>,
+    anti_entropy: AntiEntropy,
+    /// Peers whose links are down, so that messages to them would not arrive.
+    failing: BTreeSet<NodeId>,
+    unopened: BTreeSet<NodeId>,
+    clearing: Clearing,
+    leaving: Leaving,
+    collecting: Collecting,
+    marks: Marks,
+    /// The time of the latest event, and the time until which commands of other nodes are refused
+    /// because the node stood still.
+    last_at: Instant,
+    refuses_until: Instant,
+    is_draining: bool,
+    /// Until then, some other nodes may not know that this one has started. It counts from the first
+    /// message of another node.
+    is_new_until: Option<Instant>,
+    /// Requests that were not begun yet.
+    incoming: VecDeque<Incoming>,
+    pending: BTreeMap<OpId, Pending>,
+    handing: Handing,
+    /// Outputs of the coordinator that are still to be carried out.
+    todo: VecDeque<replication::Output>,
+    /// Messages of the coordinator to this core's own replicas, and their replies.
+    local: VecDeque<(Ask, Archive)>,
+    own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
+    traces: Traces,
+    /// Counted here, since stores are only asked for copies.
+    pub lookups: Lookups,
+    waiting: Account,
+    outputs: VecDeque<Output>,
+    ended: VecDeque<Ended>,
+}
+
+impl Machine {
+    pub(crate) fn new(parts: Parts, shards: &Shards, waiting: Account) -> Self {
+        let Parts { config, sync_log_bytes, seed, .. } = parts;
+        // New versions lie above all that the stores have ever used, whatever the clock says.
+        let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
+        let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
+        let shards = shards.iter().map(Shard::range).collect();
+        let (log, reader) = sync_log(sync_log_bytes);
+        let comparing = anti_entropy::Config {
+            request_timeout: config.request_timeout,
+            quorums: config.quorums,
+            drift_max: config.drift_max,
+            interval: parts.repair_interval,
+            rate: parts.move_rate,
+            section_slots: parts.section_slots,
+        };
+        let anti_entropy = AntiEntropy::new(comparing, shards, opened_at, seed);
+        Self {
+            request_timeout: config.request_timeout,
+            drift_max: config.drift_max,
+            quorums: config.quorums,
+            coordinator: Coordinator::new(config, clock, seed),
+            log,
+            reader,
+            state: None,
+            anti_entropy,
+            failing: BTreeSet::new(),
+            unopened: BTreeSet::new(),
+            clearing: Clearing::default(),
+            leaving: Leaving::default(),
+            collecting: Collecting::default(),
+            marks: Marks::default(),
+            last_at: Instant::ZERO,
+            refuses_until: Instant::ZERO,
+            is_draining: false,
+            is_new_until: None,
+            incoming: VecDeque::new(),
+            pending: BTreeMap::new(),
+            handing: Handing::default(),
+            todo: VecDeque::new(),
+            local: VecDeque::new(),
+            own_replies: VecDeque::new(),
+            traces: Traces::default(),
+            lookups: Lookups::default(),
+            waiting,
+            outputs: VecDeque::new(),
+            ended: VecDeque::new(),
+        }
+    }
+
+    /// The latest state of the cluster.
+    pub fn state(&self) -> Option<&State> {
+        self.state.as_ref()
+    }
+
+    /// The core's coordinator, for its counters.
+    pub fn coordinator(&self) -> &Coordinator {
+        &self.coordinator
+    }
+
+    /// The number of commands that were handed to other nodes.
+    pub fn handed_count(&self) -> u64 {
+        self.handing.count()
+    }
+
+    /// Whether all records up to `version` were removed here.
+    pub fn has_cleared(&self, version: Version) -> bool {
+        self.clearing.has_cleared(version)
+    }
+
+    /// Whether no client waits for an unfinished request.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.incoming.is_empty() && self.pending.is_empty() && self.handing.is_empty()
+    }
+
+    /// When to call [`Machine::turn`], if no event comes before.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let has_work = !self.incoming.is_empty() || self.is_collecting();
+        let now = has_work.then_some(Instant::ZERO);
+        let comparing = self.anti_entropy.poll_timeout();
+        let handing = [self.handing.due_at(), self.handing.avoided_until()].into_iter().flatten();
+        let others =
+            [handing.min(), self.marks.due_at(), self.clearing.due_at(), self.leaving.due_at()];
+        let times = [now, self.coordinator.poll_timeout(), comparing].into_iter().chain(others);
+        times.flatten().min()
+    }
+
+    /// The next output, the oldest first.
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front().or_else(|| self.traces.poll().map(Output::Traced))
+    }
+
+    pub(crate) fn poll_ended(&mut self) -> Option<Ended> {
+        self.ended.pop_front()
+    }
+
+    /// A version for a write of the node itself.
+    pub fn tick(&mut self, now: Now) -> Version {
+        self.coordinator.clock_mut().tick(now.wall)
+    }
+
+    /// Makes all later writes newer than `cut`.
+    pub fn pass(&mut self, cut: Timestamp) {
+        self.coordinator.clock_mut().pass(cut);
+    }
+
+    /// The time up to which values have expired by every node's clock, so that they may be freed.
+    pub(crate) fn ended_until(&self, now: Now) -> Option<WallTime> {
+        self.coordinator.ended_until(now)
+    }
+
+    /// Traces one in so many keys; 0 for none.
+    pub fn set_trace_sample(&mut self, one_in: u64) {
+        self.traces.set_sample(one_in);
+    }
+
+    /// Queues a client's request, which is begun at the next event.
+    pub(crate) fn ask(&mut self, incoming: Incoming) {
+        self.incoming.push_back(incoming);
+    }
+
+    /// Accepts no writes until the next state of the cluster. Returns whether there are records, and
+    /// the time of the clock after them.
+    pub fn survey(&mut self, shards: &Shards) -> Survey {
+        if let Some(state) = &mut self.state
+            && state.standing == Standing::Serving
+        {
+            state.standing = Standing::Frozen;
+        }
+        // A node that is behind does not know what it held.
+        let is_empty = !self.is_behind() && shards.iter().all(|shard| shard.is_empty());
+        Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
+    }
+
+    /// Sets whether the node is about to stop, so that another node proposes its changes.
+    pub const fn set_draining(&mut self, is_draining: bool) {
+        self.is_draining = is_draining;
+    }
+
+    /// Begins requests, and does the work that is due. Returns whether there was any.
+    pub fn turn(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.assert_drained();
+        let has_begun = !self.incoming.is_empty();
+        let has_expired = self.expire(now, shards);
+        self.clear_again(now, shards);
+        self.go_on_forgetting(now.at, shards);
+        self.go_on_collecting(shards);
+        self.go_on_marking(now, shards);
+        self.run(now, shards);
+        has_begun || has_expired
+    }
+
+    /// Does the work that is due. Returns whether there was any. It runs before new messages are handled:
+    /// after a pause, commands whose clients were told long ago that the outcome is unknown must not go
+    /// on.
+    fn expire(&mut self, now: Now, shards: &mut Shards) -> bool {
+        let has_stood_still =
+            now.at.saturating_since(self.last_at) > STOOD_STILL && self.last_at > Instant::ZERO;
+        if has_stood_still {
+            self.refuses_until = now.at + FLUSHED_AFTER;
+        }
+        self.last_at = now.at;
+        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
+        let (is_late, is_handed_late) =
+            (is_due(self.coordinator.poll_timeout()), is_due(self.handing.due_at()));
+        if is_late {
+            self.coordinator.handle_timeout(now);
+        }
+        // After a pause the answers may wait in the sockets.
+        let is_avoided_late = is_due(self.handing.avoided_until());
+        let has_other_silent =
+            (is_handed_late && !has_stood_still || is_avoided_late) && self.avoid_silent(now);
+        if is_handed_late {
+            self.give_up_handed(|handed| handed.until <= now.at);
+        }
+        if is_late || is_handed_late {
+            self.run(now, shards);
+        }
+        if has_other_silent {
+            self.refresh_view(now);
+            self.run(now, shards);
+        }
+        is_late || is_handed_late
+    }
+
+    /// Sets the state of the cluster.
+    pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: State) {
+        self.assert_drained();
+        let (cleared, collected) =
+            (state.topology.cleared(), state.topology.collection.collected());
+        self.marks.begin(now, shards, &state, self.drift_max * 2);
+        self.state = Some(state);
+        self.refresh_view(now);
+        self.clear_through(now, shards, cleared);
+        self.forget_what_left(shards);
+        self.forget_through(shards, collected);
+        self.run(now, shards);
+    }
+
+    /// Sets the nodes that cannot be reached. Messages to `failing` would not arrive; those to all
+    /// others would. Nothing was sent yet to the nodes in `unopened`: whether they answer is not known.
+    pub fn on_links(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        failing: BTreeSet<NodeId>,
+        unopened: BTreeSet<NodeId>,
+    ) {
+        self.assert_drained();
+        assert!(failing.is_subset(&unopened));
+        self.unopened = unopened;
+        if self.failing != failing {
+            self.failing = failing;
+            self.refresh_view(now);
+        }
+        self.run(now, shards);
+    }
+
+    /// Called when a peer will not answer its messages and commands any more.
+    pub fn on_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
+        self.assert_drained();
+        self.coordinator.on_lost(now, node);
+        self.anti_entropy.on_lost(node);
+        self.give_up_handed(|handed| handed.node == node);
+        self.run(now, shards);
+    }
+
+    /// Called before a peer's messages are handled. Its clock showed `remote` when it sent them.
+    pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
+        self.is_new_until.get_or_insert(now.at + KNOWN_AFTER);
+        self.coordinator.on_heard(now, from, remote);
+    }
+
+    /// Handles a peer's messages: a frame's body.
+    ///
+    /// # Errors
+    ///
+    /// [`DecodeError`]; messages before the first invalid one were handled.
+    pub fn on_messages(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        (from, link): (NodeId, LinkId),
+        body: &[u8],
+    ) -> Result<u64, DecodeError> {
+        const BATCH: usize = 32;
+        self.assert_drained();
+        self.expire(now, shards);
+        let (mut messages, mut count) = (message::read(body), 0);
+        // Filled in place: a batch has some kilobytes, and most frames bring a message or two.
+        let mut batch: SmallVec<[Message<'_>; BATCH]> = SmallVec::new();
+        loop {
+            for message in messages.by_ref().take(BATCH) {
+                batch.push(message?);
+            }
+            if batch.is_empty() {
+                return Ok(count);
+            }
+            count += batch.len() as u64;
+            // The records for all messages are prefetched before the first one is handled.
+            let token_key = shards.token_key();
+            let asked = batch.iter().filter_map(|message| match message {
+                Message::Ask(ask, mutation) => Some(comparing::token_of(token_key, ask, mutation)),
+                Message::Reply(..) => None,
+            });
+            let tokens: SmallVec<[Token; BATCH]> = asked.collect();
+            shards.prefetch(&tokens);
+            let mut tokens = tokens.into_iter();
+            for message in batch.drain(..) {
+                match message {
+                    Message::Ask(ask, mutation) => {
+                        let token = tokens.next().expect("each that asks has one");
+                        if matches!(ask.kind, AskKind::Mark | AskKind::Recall) {
+                            self.on_mark((from, link), ask, &mutation);
+                            continue;
+                        }
+                        self.traces.serve(now.at, link, ask, mutation.key);
+                        let (source, about) = (Source::Link(link), (token, &mutation));
+                        self.ask_replica(now, shards, source, ask, about);
+                    }
+                    Message::Reply(Reply { request, kind: ReplyKind::Recalled { mark } }, _) => {
+                        self.on_recalled(from, request, mark.into());
+                    }
+                    Message::Reply(reply, record) if AntiEntropy::is_its(reply.request) => {
+                        let versions = comparing::Versions(shards);
+                        let reply = (from, reply);
+                        self.anti_entropy.on_reply(now, &versions, reply, record.as_ref());
+                    }
+                    Message::Reply(reply, record) => {
+                        self.traces.end(now.at, Traced::Asked(reply.request, from), "answered");
+                        self.coordinator.on_answer(now, from, reply, record.as_ref());
+                    }
+                }
+                self.run(now, shards);
+            }
+        }
+    }
+
+    /// Handles a ticket of a store that is ready. Returns whether the machine has waited for it.
+    pub(crate) fn on_ready(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        wait: Wait,
+        result: &Result<(), ReadError>,
+    ) -> bool {
+        self.assert_drained();
+        if self.go_on_clearing(now, shards, wait) {
+            shards.release(wait);
+            return true;
+        }
+        let Some(view) = self.coordinator.view().cloned() else { return false };
+        let is_whole = |token| self.anti_entropy.is_whole(token);
+        let standing = self.standing();
+        let context = Context { view: &view, standing, is_whole: &is_whole, wall: now.wall };
+        let shard = shards.by_index(wait.shard);
+        let before = shard.waiting_bytes();
+        let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
+        self.waiting.replace(before, shard.waiting_bytes());
+        while let Some(answer) = shard.poll_answer() {
+            self.deliver(now, answer);
+        }
+        self.run(now, shards);
+        is_its
+    }
+
+    /// Lets durable answers leave, after the stores' turn. Returns whether there were any.
+    pub(crate) fn settle(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.assert_drained();
+        let mut has_answered = false;
+        for shard in shards.iter_mut() {
+            shard.settle();
+            while let Some(answer) = shard.poll_answer() {
+                has_answered = true;
+                self.deliver(now, answer);
+            }
+        }
+        self.run(now, shards);
+        has_answered
+    }
+
+    /// Whether the copies here may lack writes that they had acknowledged.
+    pub fn is_behind(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.standing == Standing::Behind)
+    }
+
+    /// Whether the copies of this core take writes, and count for reads.
+    pub fn standing(&self) -> Standing {
+        match &self.state {
+            None => Standing::Frozen,
+            Some(_) if !self.clearing.is_done() => Standing::Frozen,
+            Some(state) => self.marks.judge(state.standing),
+        }
+    }
+
+    /// Updates the coordinator's view of the nodes that can be reached: those that answer, and have
+    /// no failing link.
+    fn refresh_view(&mut self, now: Now) {
+        let Some(state) = &self.state else { return };
+        let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
+        let mut view = View::new(topology, placement, state.own);
+        view.reachable.retain(|node| {
+            let is_heard = state.alive.contains(node) && !self.failing.contains(node);
+            state.own == Some(*node) || is_heard
+        });
+        view.has_restarted = state.has_restarted;
+        view.suspected.clone_from(&state.suspected);
+        view.suspected.extend(self.handing.avoided());
+        // Not while it is frozen or in doubt: that passes soon, and requests wait for it.
+        view.serves = !matches!(self.standing(), Standing::Empty | Standing::Behind);
+        // Nodes that are stopping still answer earlier requests.
+        let mut answering = view.reachable.clone();
+        answering.extend(state.stopping.difference(&self.failing));
+        self.coordinator.on_view(now, view);
+        let view = self.coordinator.view().expect("it was just told");
+        self.anti_entropy.on_view(now, view);
+        self.give_up_handed(|handed| !answering.contains(&handed.node));
+    }
+
+    /// Does all work that follows from an event.
+    fn run(&mut self, now: Now, shards: &mut Shards) {
+        loop {
+            self.coordinator.take_outputs(&mut self.todo);
+            if let Some(output) = self.todo.pop_front() {
+                self.perform(now, shards, output);
+            } else if let Some((reply, record)) = self.own_replies.pop_front() {
+                self.on_own_reply(now, reply, record.as_ref());
+            } else if let Some((ask, archive)) = self.local.pop_front() {
+                let mutation = mutation::access(&archive).expect("it was encoded here");
+                let token = comparing::token_of(shards.token_key(), &ask, &mutation);
+                self.ask_replica(now, shards, Source::Own, ask, (token, &mutation));
+            } else if let Some(incoming) = self.incoming.pop_front() {
+                self.begin(now, shards, incoming);
+            } else if !self.go_on_comparing(now, shards) {
+                break;
+            }
+        }
+        self.assert_invariants();
+    }
+
+    fn perform(&mut self, now: Now, shards: &mut Shards, output: replication::Output) {
+        use replication::Output;
+        match output {
+            Output::Send { to, ask, mutation } => {
+                let key = mutation::access(&mutation).expect("it was encoded here").key;
+                // A message without a key goes to the peer's shard that a link of this core's leads
+                // to.
+                let any = shards.ends().map(|(first, _)| first);
+                let any = any.filter(|_| ask.kind == AskKind::Clock);
+                let token = any.unwrap_or_else(|| Slot::of(key).first());
+                self.traces.ask(now.at, &to, ask, key);
+                self.send(&to, ask, (token, &mutation));
+            }
+            Output::Record { op, record } => self.on_record(now, shards, op, record),
+            Output::Compute { op, record, version } => {
+                self.on_compute(now, shards, op, record, version);
+            }
+            Output::Log { sequence, mutation } => {
+                let given = self.log.push(&mutation);
+                assert_eq!(given.0, sequence, "the log and the coordinator count alike");
+            }
+            Output::Feed { peer, from } => {
+                let excerpt = self.reader.excerpt(from);
+                self.coordinator.fed(now, peer, &excerpt);
+            }
+            Output::Done { op, outcome } => self.on_done(now, op, outcome),
+        }
+    }
+
+    /// Sends a message to replicas: this core's own, and peers'.
+    fn send(&mut self, nodes: &[NodeId], ask: Ask, (token, archive): (Token, &Archive)) {
+        let Some(state) = &self.state else { return };
+        for node in nodes {
+            let mutation = Archive::clone(archive);
+            if state.own == Some(*node) {
+                self.local.push_back((ask, mutation));
+            } else if let Some(to) = place(state, *node, token) {
+                self.outputs.push_back(Output::Ask { to, ask, mutation });
+            }
+        }
+    }
+
+    /// Passes a message to one of this core's replicas.
+    fn ask_replica(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        source: Source,
+        ask: Ask,
+        (token, mutation): (Token, &Mutation<'_>),
+    ) {
+        // A message without a key can be answered by any shard.
+        let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);
+        let token = any.unwrap_or(token);
+        if !shards.owns(token) {
+            // The peer assumes another number of shards, until it gets the new topology.
+            return;
+        }
+        let Some(view) = self.coordinator.view().cloned() else { return };
+        let is_whole = |token| self.anti_entropy.is_whole(token);
+        let standing = self.standing();
+        let context = Context { view: &view, standing, is_whole: &is_whole, wall: now.wall };
+        let shard = shards.of(token);
+        let before = shard.waiting_bytes();
+        shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
+        self.waiting.replace(before, shard.waiting_bytes());
+        while let Some(answer) = shard.poll_answer() {
+            self.deliver(now, answer);
+        }
+    }
+
+    /// Passes a replica's answer to its coordinator.
+    fn deliver(&mut self, now: Now, answer: Answer<Source>) {
+        let Answer { source, reply, record } = answer;
+        match source {
+            Source::Link(link) => {
+                self.traces.end(now.at, Traced::Served(reply.request, link), "answered");
+                self.outputs.push_back(Output::Answer { link, reply, record });
+            }
+            Source::Own => self.own_replies.push_back((reply, record)),
+        }
+    }
+
+    fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
+        if AntiEntropy::is_its(reply.request) {
+            let is_in_time = self.coordinator.clock_trouble(now).is_none();
+            return self.anti_entropy.on_merged(now, reply, is_in_time);
+        }
+        let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
+        let record = record.map(|it| mutation::access(it).expect("it was encoded here"));
+        self.traces.end(now.at, Traced::Asked(reply.request, own), "answered");
+        self.coordinator.on_answer(now, own, reply, record.as_ref());
+    }
+
+    fn assert_drained(&self) {
+        assert!(self.outputs.is_empty(), "outputs are carried out before the next event");
+    }
+
+    fn assert_invariants(&self) {
+        assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
+        assert!(self.incoming.is_empty(), "what was asked was begun");
+    }
+}
+
+/// The shard of a node for a token; `None` if the node is no member.
+fn place(state: &State, node: NodeId, token: Token) -> Option<Place> {
+    let member = state.topology.by_node(node)?;
+    let shard = ShardRange::owner(token, member.shard_count).0;
+    Some(Place { node, address: member.address, shard })
+}

@@ -1,0 +1,79 @@
+//! Checks whether requests at `quorum` would be served, as a node that is ready promises.
+
+use std::collections::BTreeSet;
+
+use gridkv_cluster::replication::{Standing, Why};
+use gridkv_cluster::{NodeId, Now, Slot};
+
+use super::Machine;
+use crate::shards::Shards;
+
+/// A reason why a core does not serve all keys at `quorum`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unready {
+    /// It has no state of a cluster yet, or is no member.
+    NoMember,
+    /// It does not serve its own copies: the topology is being changed.
+    Frozen,
+    /// Other nodes are being asked whether it has all writes that it had acknowledged.
+    Doubtful,
+    /// It has lost its copies.
+    Empty,
+    /// Its copies may lack acknowledged writes: the number of such parts, and of all parts.
+    Behind(usize, usize),
+    /// Keys that were removed on all nodes still have to be removed here.
+    Clearing,
+    /// It gives out no versions, because of the clocks of other nodes.
+    Clocks(Why),
+    /// The number of slots for which fewer replicas can be reached than `quorum` asks.
+    NoQuorum(u16),
+}
+
+impl Machine {
+    /// The reasons why the core is not ready; empty if it is.
+    pub fn unready(&self, now: Now, shards: &Shards) -> Vec<Unready> {
+        let Some(state) = self.state.as_ref().filter(|state| state.own.is_some()) else {
+            return vec![Unready::NoMember];
+        };
+        let mut reasons = Vec::new();
+        if self.is_behind() {
+            let (whole_count, count) = self.whole_count();
+            reasons.push(Unready::Behind(count - whole_count, count));
+        }
+        match self.marks.judge(state.standing) {
+            Standing::Serving | Standing::Behind => {}
+            Standing::Frozen => reasons.push(Unready::Frozen),
+            Standing::Doubtful => reasons.push(Unready::Doubtful),
+            Standing::Empty => reasons.push(Unready::Empty),
+        }
+        if !self.clearing.is_done() {
+            reasons.push(Unready::Clearing);
+        }
+        reasons.extend(self.coordinator.clock_trouble(now).map(Unready::Clocks));
+        let (heard, least) = (self.heard(), state.topology.copies_min());
+        let is_served = |slot: &Slot| {
+            let set = state.placement.set(slot.first());
+            self.quorums.are_met(set, least, |node| heard.contains(&node))
+        };
+        let unserved = Slot::all().filter(|slot| shards.owns(slot.first()) && !is_served(slot));
+        if let Some(count) = u16::try_from(unserved.count()).ok().filter(|count| *count > 0) {
+            reasons.push(Unready::NoQuorum(count));
+        }
+        reasons
+    }
+
+    /// Whether there are other nodes that may not know yet that this one has started. If the next node is stopped now,
+    /// some changes end with an unknown outcome.
+    pub fn is_unheard_of(&self, now: Now) -> bool {
+        self.is_new(now) && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
+    }
+
+    /// The members that answer and can be asked for their copies, and this node, unless it has lost its.
+    pub fn heard(&self) -> BTreeSet<NodeId> {
+        let Some(state) = &self.state else { return BTreeSet::new() };
+        let is_open = |node: &&NodeId| Some(**node) != state.own && !self.unopened.contains(node);
+        let others = state.alive.iter().filter(is_open).copied();
+        let own = state.own.filter(|_| state.standing != Standing::Empty);
+        others.chain(own).collect()
+    }
+}

@@ -1,0 +1,100 @@
+//! Marks for the held replies in an output, each with its hold.
+//!
+//! # Invariants
+//!
+//! - Marks are in the order of the output and do not overlap; none is empty.
+
+use std::collections::VecDeque;
+
+use crate::wait::{Hold, HoldState};
+
+/// Consecutive replies that wait for the same hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Mark<H> {
+    /// The start of the first and the end of the last reply.
+    start: usize,
+    end: usize,
+    reply_count: usize,
+    hold: Hold,
+    held: H,
+}
+
+pub(super) struct Marks<H> {
+    marks: VecDeque<Mark<H>>,
+}
+
+impl<H> Default for Marks<H> {
+    fn default() -> Self {
+        Self { marks: VecDeque::new() }
+    }
+}
+
+impl<H: Copy + PartialEq> Marks<H> {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.marks.is_empty()
+    }
+
+    pub(super) fn first(&self) -> Option<Hold> {
+        self.marks.front().map(|mark| mark.hold)
+    }
+
+    /// Marks a reply that follows all others.
+    #[inline]
+    pub(super) fn add(&mut self, start: usize, end: usize, hold: Hold, held: H) {
+        assert!(start < end);
+        match self.marks.back_mut() {
+            Some(last) if last.hold == hold && last.held == held && last.end == start => {
+                last.end = end;
+                last.reply_count += 1;
+            }
+            last => {
+                assert!(last.is_none_or(|last| last.end <= start));
+                self.marks.push_back(Mark { start, end, reply_count: 1, hold, held });
+            }
+        }
+    }
+
+    /// Adds the marks of an output that begins at `offset` of this one.
+    pub(super) fn append(&mut self, later: Self, offset: usize) {
+        self.marks.extend(later.marks.into_iter().map(|mark| Mark {
+            start: mark.start + offset,
+            end: mark.end + offset,
+            ..mark
+        }));
+    }
+
+    /// Removes marks that are decided, and replaces the replies under those that are lost. Returns
+    /// the number of bytes of the output that may then leave; the remaining marks count from there.
+    pub(super) fn settle(
+        &mut self,
+        output: &mut Vec<u8>,
+        standing: impl Fn(Hold) -> HoldState,
+        lost: impl Fn() -> Vec<u8>,
+        mut leave: impl FnMut(H, usize),
+    ) -> usize {
+        while let Some(mark) = self.marks.front().copied() {
+            let standing = standing(mark.hold);
+            if standing == HoldState::Waiting {
+                break;
+            }
+            self.marks.pop_front();
+            leave(mark.held, mark.reply_count);
+            if standing == HoldState::Lost {
+                let errors = lost().repeat(mark.reply_count);
+                let (before, after) = (mark.end - mark.start, errors.len());
+                output.splice(mark.start..mark.end, errors);
+                for later in &mut self.marks {
+                    later.start = later.start + after - before;
+                    later.end = later.end + after - before;
+                }
+            }
+        }
+        let free = self.marks.front().map_or(output.len(), |mark| mark.start);
+        for mark in &mut self.marks {
+            mark.start -= free;
+            mark.end -= free;
+        }
+        free
+    }
+}

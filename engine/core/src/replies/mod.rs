@@ -1,0 +1,629 @@
+//! The replies of one connection, in the order of its requests, whichever core serves them.
+//!
+//! ```text
+//!   output  | slot base | base + 1 | base + 2 | ...
+//!   ready   | waiting   | ready    | waiting  |
+//! ```
+//!
+//! While no reply is outstanding, replies are written directly into the output. From the first
+//! request that waits for another core or a disk on, each later reply is kept in a slot until all
+//! earlier ones are complete.
+//!
+//! A large reply is not copied behind another: it stays in its slot until the output has left. A
+//! reply that was made in pieces leaves piece by piece. While a client does not read, later replies go
+//! to further slots, so that a long output is never moved as a whole.
+//!
+//! # Held replies
+//!
+//! A reply that must not leave before a log is durable is written like any other, and marked. The
+//! output is handed out up to the first mark whose log is not durable; the reply under a mark whose
+//! log has failed is replaced by an error. Consecutive replies that wait for the same position
+//! share a mark, so that a long pipeline of writes has few.
+
+mod marks;
+
+use std::collections::VecDeque;
+
+use self::marks::Marks;
+use crate::commands::failure::Failure;
+use crate::error::Error;
+use crate::reply_to::Part;
+use crate::resp::{Protocol, Reply};
+use crate::wait::{Hold, HoldState};
+
+/// How the answers to the parts of a request become its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gather {
+    /// The only answer is the reply.
+    One,
+    /// The same, and the reply may be as long as a value.
+    Value,
+    /// The reply is the number of parts that were counted.
+    Count,
+    /// The reply is `OK`.
+    Done,
+}
+
+/// Replies up to this size in bytes are copied behind the output; a longer one takes its place.
+const COPIED_BYTES_MAX: usize = 4_096;
+
+/// An output of at least this many bytes is not moved to make room for more.
+const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
+
+/// Behind this many bytes of replies, the next one begins a slot of its own.
+const SLOT_BYTES: usize = 256 << 10;
+
+enum Slot<B, H> {
+    Ready(Vec<u8>, Marks<H>),
+    /// The remaining pieces of a reply, and their length.
+    Pieces(VecDeque<Vec<u8>>, usize),
+    /// The same, of a reply that goes on.
+    Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
+    Waiting(Gathering<B>),
+}
+
+impl<B, H> Slot<B, H> {
+    /// Bytes that are ready to be sent.
+    fn len(&self) -> usize {
+        match self {
+            Self::Ready(bytes, _) => bytes.len(),
+            Self::Pieces(_, len) | Self::Streamed(_, len, _) => *len,
+            Self::Waiting(_) => 0,
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Gathering<B> {
+    gather: Gather,
+    protocol: Protocol,
+    parts_left: u32,
+    counted: i64,
+    /// The first error, or the reply of [`Gather::One`].
+    bytes: Vec<u8>,
+    is_failed: bool,
+    /// Whether the client does not want the reply (`CLIENT REPLY OFF`).
+    is_mute: bool,
+    begun: B,
+}
+
+/// A request with a complete reply, and the length of the reply in bytes.
+pub type Complete<B> = (B, usize);
+
+/// The queue of replies. The driver may attach a note `B` to a reply that comes later, and `H` to one that is held.
+pub struct Replies<B, H> {
+    output: Vec<u8>,
+    marks: Marks<H>,
+    slots: VecDeque<Slot<B, H>>,
+    base: u64,
+    /// The numbers of slots that wait, and of those among them whose reply may be as long as a value.
+    waiting_count: usize,
+    waiting_value_count: usize,
+    /// Bytes that are ready in all slots but the last, to which more may be written.
+    held_bytes: usize,
+}
+
+impl<B, H> Default for Replies<B, H> {
+    fn default() -> Self {
+        Self {
+            output: Vec::new(),
+            marks: Marks::default(),
+            slots: VecDeque::new(),
+            base: 0,
+            waiting_count: 0,
+            waiting_value_count: 0,
+            held_bytes: 0,
+        }
+    }
+}
+
+impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
+    /// Called before a reply is written to the [`Replies::buffer`].
+    #[inline]
+    pub fn begin(&mut self) {
+        let before = match self.slots.back() {
+            None => self.output.len(),
+            Some(slot) => slot.len(),
+        };
+        if before >= SLOT_BYTES {
+            self.push(Slot::Ready(Vec::new(), Marks::default()));
+        }
+    }
+
+    fn push(&mut self, slot: Slot<B, H>) {
+        self.held_bytes += self.slots.back().map_or(0, Slot::len);
+        self.slots.push_back(slot);
+    }
+
+    /// The buffer for the reply to the present request.
+    #[inline]
+    pub fn buffer(&mut self) -> &mut Vec<u8> {
+        if self.slots.is_empty() {
+            return &mut self.output;
+        }
+        if !matches!(self.slots.back(), Some(Slot::Ready(..))) {
+            self.push(Slot::Ready(Vec::new(), Marks::default()));
+        }
+        match self.slots.back_mut() {
+            Some(Slot::Ready(bytes, _)) => bytes,
+            _ => unreachable!("a ready slot was just put there"),
+        }
+    }
+
+    /// Holds the reply that was just written to the [`Replies::buffer`], from `start` on.
+    pub fn hold(&mut self, start: usize, hold: Hold, held: H) {
+        let (bytes, marks) = match self.slots.back_mut() {
+            None => (&self.output, &mut self.marks),
+            Some(Slot::Ready(bytes, marks)) => (&*bytes, marks),
+            Some(_) => unreachable!("a reply was just written"),
+        };
+        if bytes.len() > start {
+            marks.add(start, bytes.len(), hold, held);
+        }
+    }
+
+    /// The number that the next call of [`Replies::wait`] returns, unless a reply is written before.
+    #[inline]
+    pub fn next_sequence(&self) -> u64 {
+        self.base + self.slots.len() as u64 - u64::from(self.ends_unused())
+    }
+
+    /// Whether a buffer was handed out for a reply that comes later after all.
+    #[inline]
+    fn ends_unused(&self) -> bool {
+        matches!(self.slots.back(), Some(Slot::Ready(bytes, _)) if bytes.is_empty())
+    }
+
+    /// Reserves the place of a later reply, which comes in `part_count` parts.
+    pub fn wait(
+        &mut self,
+        gather: Gather,
+        protocol: Protocol,
+        part_count: u32,
+        is_mute: bool,
+        begun: B,
+    ) -> u64 {
+        assert!(part_count > 0);
+        if self.ends_unused() {
+            self.slots.pop_back();
+            self.held_bytes -= self.slots.back().map_or(0, Slot::len);
+        }
+        self.waiting_count += 1;
+        self.waiting_value_count += usize::from(gather == Gather::Value);
+        self.push(Slot::Waiting(Gathering {
+            gather,
+            protocol,
+            parts_left: part_count,
+            counted: 0,
+            bytes: Vec::new(),
+            is_failed: false,
+            is_mute,
+            begun,
+        }));
+        self.base + self.slots.len() as u64 - 1
+    }
+
+    /// Adds one part. With the last one the reply is complete.
+    pub fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete<B>> {
+        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        let Slot::Waiting(waiting) = &mut self.slots[index] else {
+            panic!("a reply is completed once");
+        };
+        match part {
+            Part::Count(counted) => waiting.counted += i64::from(counted),
+            Part::Reply => waiting.bytes.extend_from_slice(bytes),
+            Part::Wait => unreachable!("what waits is no part of a reply yet"),
+            Part::Failed => {
+                if !waiting.is_failed {
+                    waiting.bytes.clear();
+                    waiting.bytes.extend_from_slice(bytes);
+                }
+                waiting.is_failed = true;
+            }
+        }
+        waiting.parts_left -= 1;
+        if waiting.parts_left > 0 {
+            return None;
+        }
+        let reply = waiting.complete();
+        let complete = (waiting.begun.clone(), reply.len());
+        self.fill(index, Slot::Ready(reply, Marks::default()));
+        Some(complete)
+    }
+
+    /// Sets a complete reply, in pieces.
+    pub fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
+        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        let (mut all, waiting) = match &mut self.slots[index] {
+            Slot::Waiting(waiting) => (VecDeque::new(), waiting),
+            Slot::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
+            _ => panic!("a reply is completed once"),
+        };
+        assert_eq!(waiting.gather, Gather::One, "what is gathered is not a whole reply");
+        all.extend(if waiting.is_mute { Vec::new() } else { pieces });
+        let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
+        let complete = (waiting.begun.clone(), reply_bytes);
+        self.fill(index, Slot::Pieces(all, reply_bytes));
+        complete
+    }
+
+    /// Adds a piece to a reply that goes on.
+    pub fn stream(&mut self, sequence: u64, piece: Vec<u8>) {
+        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        if let Slot::Waiting(waiting) = &self.slots[index] {
+            self.slots[index] = Slot::Streamed(VecDeque::new(), 0, waiting.clone());
+        }
+        let Slot::Streamed(pieces, len, waiting) = &mut self.slots[index] else {
+            panic!("a reply is completed once");
+        };
+        if piece.is_empty() || waiting.is_mute {
+            return;
+        }
+        let added = piece.len();
+        *len += added;
+        pieces.push_back(piece);
+        if index + 1 < self.slots.len() {
+            self.held_bytes += added;
+        }
+        self.flush();
+    }
+
+    /// Puts a complete reply into the slot that has waited for it.
+    fn fill(&mut self, index: usize, slot: Slot<B, H>) {
+        let (Slot::Waiting(waiting) | Slot::Streamed(_, _, waiting)) = &self.slots[index] else {
+            unreachable!("it was looked at");
+        };
+        self.waiting_count -= 1;
+        self.waiting_value_count -= usize::from(waiting.gather == Gather::Value);
+        if index + 1 < self.slots.len() {
+            self.held_bytes = self.held_bytes - self.slots[index].len() + slot.len();
+        }
+        self.slots[index] = slot;
+        self.flush();
+    }
+
+    /// Moves finished replies, from the front on, to the output. It stops at a large reply, unless
+    /// that is the first.
+    fn flush(&mut self) {
+        loop {
+            let (len, room) = (self.output.len(), self.output.capacity() - self.output.len());
+            let is_left = |bytes: &Vec<u8>| {
+                let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > room;
+                len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_move)
+            };
+            let is_last = self.slots.len() == 1;
+            let (bytes, marks) = match self.slots.front_mut() {
+                None | Some(Slot::Waiting(_)) => return,
+                Some(Slot::Ready(bytes, _)) if is_left(bytes) => return,
+                Some(Slot::Ready(bytes, marks)) => {
+                    let ready = (std::mem::take(bytes), std::mem::take(marks));
+                    self.slots.pop_front();
+                    self.base += 1;
+                    ready
+                }
+                Some(Slot::Streamed(pieces, ..)) if pieces.is_empty() => return,
+                Some(Slot::Pieces(pieces, left) | Slot::Streamed(pieces, left, _)) => {
+                    match pieces.front() {
+                        Some(piece) if is_left(piece) => return,
+                        Some(piece) => {
+                            *left -= piece.len();
+                            (pieces.pop_front().unwrap_or_default(), Marks::default())
+                        }
+                        None => {
+                            self.slots.pop_front();
+                            self.base += 1;
+                            continue;
+                        }
+                    }
+                }
+            };
+            if !is_last {
+                self.held_bytes -= bytes.len();
+            }
+            self.marks.append(marks, self.output.len());
+            if self.output.is_empty() && bytes.len() > COPIED_BYTES_MAX {
+                self.output = bytes;
+            } else {
+                self.output.extend_from_slice(&bytes);
+            }
+        }
+    }
+
+    /// The number of outstanding replies.
+    pub const fn waiting_count(&self) -> usize {
+        self.waiting_count
+    }
+
+    /// The number of outstanding replies that may be as long as a value.
+    pub const fn waiting_value_count(&self) -> usize {
+        self.waiting_value_count
+    }
+
+    /// The number of bytes that are ready to be sent, or wait for their turn.
+    pub fn len(&self) -> usize {
+        self.output.len() + self.held_bytes + self.slots.back().map_or(0, Slot::len)
+    }
+
+    /// Whether there are bytes to send, at once or once they are not held any more.
+    pub fn has_output(&self) -> bool {
+        !self.output.is_empty()
+    }
+
+    /// Whether no reply is outstanding or unsent.
+    pub fn are_over(&self) -> bool {
+        self.slots.is_empty() && self.output.is_empty()
+    }
+
+    /// Takes a buffer from `pool`, if the queue has none.
+    pub fn lend(&mut self, pool: &mut Vec<Vec<u8>>) {
+        if self.output.capacity() == 0
+            && let Some(buffer) = pool.pop()
+        {
+            self.output = buffer;
+        }
+    }
+
+    /// Takes the output before the first reply that is still held. `leave` is called for each run of replies that
+    /// were held before.
+    #[inline]
+    pub fn take_output(
+        &mut self,
+        standing: impl Fn(Hold) -> HoldState,
+        leave: impl FnMut(H, usize),
+    ) -> Vec<u8> {
+        let output = self.take_ready(standing, leave);
+        self.flush();
+        output
+    }
+
+    #[inline]
+    fn take_ready(
+        &mut self,
+        standing: impl Fn(Hold) -> HoldState,
+        leave: impl FnMut(H, usize),
+    ) -> Vec<u8> {
+        if self.marks.is_empty() {
+            return std::mem::take(&mut self.output);
+        }
+        let lost = || {
+            let mut error = Vec::new();
+            let failure = Failure::Store(Error::NotDurable);
+            Reply::new(&mut error, Protocol::Resp2).error(failure);
+            error
+        };
+        let len = self.marks.settle(&mut self.output, standing, lost, leave);
+        if len == self.output.len() {
+            return std::mem::take(&mut self.output);
+        }
+        let held = self.output[len..].to_vec();
+        self.output.truncate(len);
+        std::mem::replace(&mut self.output, held)
+    }
+
+    /// The hold at the start of the output, if there is one.
+    pub fn first_hold(&self) -> Option<Hold> {
+        self.marks.first()
+    }
+
+    /// Memory held, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.output.capacity() + self.len() - self.output.len()
+            + self.slots.capacity() * size_of::<Slot<B, H>>()
+    }
+}
+
+impl<B> Gathering<B> {
+    fn complete(&mut self) -> Vec<u8> {
+        let mut reply = std::mem::take(&mut self.bytes);
+        if self.is_mute {
+            reply.clear();
+            return reply;
+        }
+        if self.is_failed {
+            let text = std::mem::take(&mut reply);
+            Reply::new(&mut reply, self.protocol).error(String::from_utf8_lossy(&text));
+            return reply;
+        }
+        match self.gather {
+            Gather::One | Gather::Value => {}
+            Gather::Count => Reply::new(&mut reply, self.protocol).integer(self.counted),
+            Gather::Done => Reply::new(&mut reply, self.protocol).ok(),
+        }
+        reply
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gridkv_storage::LogPosition;
+
+    use super::*;
+
+    type Replies = super::Replies<u8, u8>;
+
+    fn wait(replies: &mut Replies, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
+        let begun = 0;
+        replies.wait(gather, Protocol::Resp2, part_count, is_mute, begun)
+    }
+
+    fn output(replies: &mut Replies) -> String {
+        String::from_utf8(replies.take_output(|_| HoldState::Waiting, |_, _| {})).unwrap()
+    }
+
+    #[test]
+    fn replies_leave_in_the_order_of_their_requests() {
+        let mut replies = Replies::default();
+        replies.buffer().extend_from_slice(b"a");
+        let first = wait(&mut replies, Gather::One, 1, false);
+        replies.buffer().extend_from_slice(b"c");
+        let second = wait(&mut replies, Gather::One, 1, false);
+        replies.buffer().extend_from_slice(b"e");
+        assert!(replies.deliver(second, Part::Reply, b"d").is_some());
+        assert_eq!(output(&mut replies), "a");
+        assert!(replies.deliver(first, Part::Reply, b"b").is_some());
+        assert_eq!(output(&mut replies), "bcde");
+        assert!(replies.are_over());
+        replies.buffer().extend_from_slice(b"f");
+        assert_eq!(output(&mut replies), "f");
+    }
+
+    #[test]
+    fn parts_are_counted() {
+        let mut replies = Replies::default();
+        let sequence = wait(&mut replies, Gather::Count, 3, false);
+        assert!(replies.deliver(sequence, Part::Count(true), b"").is_none());
+        assert!(replies.deliver(sequence, Part::Count(false), b"").is_none());
+        assert!(replies.deliver(sequence, Part::Count(true), b"").is_some());
+        assert_eq!(output(&mut replies), ":2\r\n");
+    }
+
+    #[test]
+    fn the_first_failed_part_is_the_reply() {
+        let mut replies = Replies::default();
+        let sequence = wait(&mut replies, Gather::Done, 3, false);
+        replies.deliver(sequence, Part::Reply, b"");
+        replies.deliver(sequence, Part::Failed, b"OOM no");
+        replies.deliver(sequence, Part::Failed, b"ERR other");
+        assert_eq!(output(&mut replies), "-OOM no\r\n");
+    }
+
+    #[test]
+    fn a_reply_given_up_is_an_error_in_its_place() {
+        let mut replies = Replies::default();
+        let first = wait(&mut replies, Gather::Count, 2, false);
+        replies.buffer().extend_from_slice(b"+NEXT\r\n");
+        replies.deliver(first, Part::Count(true), b"");
+        replies.deliver(first, Part::Failed, Failure::CoreStopped.to_string().as_bytes());
+        assert!(output(&mut replies).ends_with("+NEXT\r\n"));
+        assert!(replies.are_over());
+    }
+
+    /// Writes a reply that is held until the log of shard 0 is durable up to `position`.
+    fn held(replies: &mut Replies, text: &str, position: u64) {
+        let start = replies.buffer().len();
+        replies.buffer().extend_from_slice(text.as_bytes());
+        let held = 0;
+        replies.hold(start, Hold { shard: 0, position: LogPosition(position) }, held);
+    }
+
+    /// The output that leaves when the log is durable up to `position`.
+    fn durable(replies: &mut Replies, position: u64) -> String {
+        let standing = |hold: Hold| match hold.position.0 <= position {
+            true => HoldState::Durable,
+            false => HoldState::Waiting,
+        };
+        String::from_utf8(replies.take_output(standing, |_, _| {})).unwrap()
+    }
+
+    #[test]
+    fn a_held_reply_holds_back_what_follows_it() {
+        let mut replies = Replies::default();
+        replies.buffer().extend_from_slice(b"a");
+        held(&mut replies, "b", 1);
+        held(&mut replies, "c", 1);
+        replies.buffer().extend_from_slice(b"d");
+        held(&mut replies, "e", 2);
+        replies.buffer().extend_from_slice(b"f");
+        assert_eq!(durable(&mut replies, 0), "a");
+        assert_eq!(durable(&mut replies, 0), "");
+        assert!(replies.has_output());
+        assert_eq!(durable(&mut replies, 1), "bcd");
+        held(&mut replies, "g", 3);
+        assert_eq!(durable(&mut replies, 3), "efg");
+        assert!(!replies.has_output());
+        assert_eq!(replies.first_hold(), None);
+    }
+
+    #[test]
+    fn a_held_reply_behind_one_of_another_core_stays_held() {
+        let mut replies = Replies::default();
+        replies.buffer().extend_from_slice(b"a");
+        let sequence = wait(&mut replies, Gather::One, 1, false);
+        held(&mut replies, "c", 1);
+        replies.buffer().extend_from_slice(b"d");
+        held(&mut replies, "e", 1);
+        replies.deliver(sequence, Part::Reply, b"b");
+        assert_eq!(durable(&mut replies, 0), "ab");
+        assert_eq!(durable(&mut replies, 1), "cde");
+    }
+
+    #[test]
+    fn each_held_reply_becomes_an_error_when_the_log_has_failed() {
+        let mut replies = Replies::default();
+        held(&mut replies, "+OK\r\n", 1);
+        replies.buffer().extend_from_slice(b"+PONG\r\n");
+        held(&mut replies, "+OK\r\n", 2);
+        held(&mut replies, "+OK\r\n", 2);
+        replies.buffer().extend_from_slice(b"$1\r\nx\r\n");
+        let standing = |hold: Hold| match hold.position.0 {
+            1 => HoldState::Durable,
+            _ => HoldState::Lost,
+        };
+        let output = String::from_utf8(replies.take_output(standing, |_, _| {})).unwrap();
+        let error = "-UNKNOWN the log could not be made durable: the write may be lost\r\n";
+        assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
+    }
+
+    #[test]
+    fn a_reply_in_pieces_leaves_in_its_place_and_is_not_copied() {
+        let mut replies = Replies::default();
+        replies.buffer().extend_from_slice(b"a");
+        let sequence = wait(&mut replies, Gather::One, 1, false);
+        let next = wait(&mut replies, Gather::One, 1, false);
+        let (large, larger) = (vec![b'x'; 70_000], vec![b'y'; 80_000]);
+        let places = [large.as_ptr(), larger.as_ptr()];
+        replies.deliver_pieces(sequence, vec![b"head".to_vec(), large, larger]);
+        assert_eq!(replies.len(), 5 + 150_000);
+        assert!(replies.deliver(next, Part::Reply, b"b").is_some());
+        replies.buffer().extend_from_slice(b"c");
+        assert_eq!(output(&mut replies), "ahead");
+        for place in places {
+            let piece = replies.take_output(|_| HoldState::Waiting, |_, _| {});
+            assert_eq!(piece.as_ptr(), place);
+        }
+        assert_eq!(output(&mut replies), "bc");
+        assert!(replies.are_over());
+        assert_eq!(replies.len(), 0);
+        let muted = wait(&mut replies, Gather::One, 1, true);
+        replies.deliver_pieces(muted, vec![b"nothing".to_vec()]);
+        assert_eq!((output(&mut replies), replies.len()), (String::new(), 0));
+    }
+
+    /// A client that reads nothing gets replies in slots of bounded size, which leave in order.
+    #[test]
+    fn unread_replies_are_counted_and_never_moved() {
+        let mut replies = Replies::default();
+        let mut written = Vec::new();
+        for number in 0..40_u8 {
+            let sequence = (number % 7 == 3).then(|| wait(&mut replies, Gather::Value, 1, false));
+            if let Some(sequence) = sequence {
+                assert_eq!((replies.waiting_count(), replies.waiting_value_count()), (1, 1));
+                replies.deliver(sequence, Part::Reply, &[number; 9]);
+                written.extend([number; 9]);
+            }
+            replies.begin();
+            replies.buffer().extend_from_slice(&[number; 50_000]);
+            written.extend([number; 50_000]);
+            assert_eq!(replies.len(), written.len());
+        }
+        assert_eq!(replies.waiting_count(), 0);
+        let (mut left, mut output_count) = (Vec::new(), 0);
+        while !replies.are_over() {
+            let output = replies.take_output(|_| HoldState::Waiting, |_, _| {});
+            assert!(output.len() < SLOT_BYTES + 60_000 && !output.is_empty());
+            left.extend(output);
+            output_count += 1;
+            assert_eq!(replies.len(), written.len() - left.len());
+        }
+        assert!(left == written, "everything leaves, in order");
+        assert!((7..=20).contains(&output_count), "{output_count} outputs");
+    }
+
+    #[test]
+    fn a_muted_reply_is_nothing() {
+        let mut replies = Replies::default();
+        let sequence = wait(&mut replies, Gather::One, 1, true);
+        assert!(replies.deliver(sequence, Part::Reply, b"+OK\r\n").is_some());
+        assert!(!replies.has_output());
+    }
+}

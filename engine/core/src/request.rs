@@ -1,0 +1,81 @@
+//! One part of a request, copied out of the input buffer because it has to wait.
+
+use gridkv_cluster::Token;
+use gridkv_cluster::replication::Level;
+use smallvec::SmallVec;
+
+use crate::account::{Account, Weight};
+use crate::commands::Command;
+use crate::job::Access;
+use crate::reply_to::{Asker, Part};
+use crate::resp::Protocol;
+use crate::shard::Shard;
+
+/// A part of a request for one key, without its words.
+#[derive(Clone, Copy, Debug)]
+pub struct About {
+    /// A command on one key, or on each of several.
+    pub command: &'static Command,
+    /// The protocol of the reply.
+    pub protocol: Protocol,
+    /// The token of the key.
+    pub token: Token,
+    /// The replicas that it waits for, in a cluster.
+    pub level: Level,
+}
+
+/// A part of a request.
+pub(crate) struct Request {
+    pub(crate) asker: Asker,
+    command: &'static Command,
+    protocol: Protocol,
+    pub(crate) token: Token,
+    arguments: Vec<Vec<u8>>,
+    /// Counts its memory while it waits.
+    weight: Weight,
+}
+
+impl Request {
+    pub(crate) fn new(waiting: &Account, asker: Asker, about: About, arguments: &[&[u8]]) -> Self {
+        let About { command, protocol, token, .. } = about;
+        let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_vec()).collect();
+        let own_bytes = |argument: &Vec<u8>| size_of::<Vec<u8>>() + argument.capacity();
+        let bytes = size_of::<Self>() + arguments.iter().map(own_bytes).sum::<usize>();
+        Self { asker, command, protocol, token, arguments, weight: waiting.weigh(bytes) }
+    }
+
+    /// The memory of the request, in bytes.
+    pub(crate) const fn memory_bytes(&self) -> usize {
+        self.weight.bytes()
+    }
+
+    /// The use that it makes of its key.
+    pub(crate) fn access(&self) -> Access {
+        self.command.access()
+    }
+
+    /// The protocol version for the reply.
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.command.name
+    }
+
+    /// The command's name, and its arguments as they stand in a part of a request.
+    pub(crate) fn words(&self) -> SmallVec<[&[u8]; 8]> {
+        let name = std::iter::once(self.command.name.as_bytes());
+        name.chain(self.arguments.iter().map(Vec::as_slice)).collect()
+    }
+
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.arguments[self.command.key_of_part()]
+    }
+
+    /// Runs the command, and appends the reply to `out`.
+    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> Part {
+        let arguments: SmallVec<[&[u8]; 8]> = self.arguments.iter().map(Vec::as_slice).collect();
+        self.command.run_part(shard, self.token, &arguments, out, self.protocol)
+    }
+}

@@ -1,0 +1,174 @@
+//! Staging: a command is run to find out what it would do, on a record from the cluster, and its
+//! write is kept for the replicas.
+//!
+//! In a cluster a command runs on its shard as it does on a single node, but the shard is *staged*:
+//! it reads the staged record, and its write is kept. A command that reads before the record is
+//! known fails with [`Error::Busy`], like one whose value is on disk; it is run again when the
+//! cluster has sent the record. Its write is archived here, once.
+
+use gridkv_cluster::mutation::{self, Archive};
+use gridkv_cluster::{Draft, Mutation, Version, WallTime};
+use gridkv_storage::Record;
+
+use super::{Aside, Key, Shard};
+use crate::error::Error;
+
+/// The effect of a staged command.
+#[derive(Clone, Debug)]
+pub(crate) enum Staged {
+    /// None, except perhaps a read of the known record.
+    Nothing,
+    /// It needs the record, and has to be run again.
+    WantsRecord,
+    /// It has written this.
+    Wrote(Draft),
+}
+
+/// The writes that were kept aside at some time.
+pub(crate) enum Saved {
+    Nothing,
+    /// A copy.
+    Stage(Staged),
+    /// A mark in the block.
+    Block(usize),
+}
+
+/// The stage of one command.
+#[derive(Debug)]
+pub(crate) struct Stage {
+    /// The record from the cluster; `None` if it was not requested yet.
+    known: Option<Option<Archive>>,
+    /// The version that a write will have, as far as is known.
+    version: Version,
+    staged: Staged,
+}
+
+impl Stage {
+    /// For a command that may or may not read the record.
+    pub(crate) fn unknown(version: Version) -> Self {
+        Self { known: None, version, staged: Staged::Nothing }
+    }
+
+    /// With the record from the cluster, `None` for a deleted key. A record with a value counts as
+    /// alive, as the coordinator has judged, whatever this core's clock says by now.
+    pub(crate) fn known(record: Option<Archive>, version: Version) -> Self {
+        Self { known: Some(record), version, staged: Staged::Nothing }
+    }
+
+    fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
+        if !self.is_known() {
+            self.staged = Staged::WantsRecord;
+            return Err(Error::Busy);
+        }
+        let mutation = match (&self.staged, &self.known) {
+            (Staged::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
+            (_, Some(Some(record))) => mutation::access(record).expect("it was encoded here"),
+            (_, Some(None) | None) => return Ok(None),
+        };
+        let Mutation { value, version, expires_at, .. } = mutation;
+        Ok(value.map(|value| Record { value, version, expires_at }))
+    }
+
+    /// Whether the key's record is known.
+    const fn is_known(&self) -> bool {
+        self.known.is_some() || matches!(self.staged, Staged::Wrote(_))
+    }
+
+    /// Keeps a write. Returns whether it replaces a value, where that is known.
+    fn write(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> bool {
+        let replaced = self.is_known() && self.read().is_ok_and(|record| record.is_some());
+        self.staged = Staged::Wrote(Draft::new(key, value, expires_at));
+        replaced
+    }
+}
+
+impl Shard {
+    /// Stages the next command.
+    pub(crate) fn set_stage(&mut self, stage: Stage) {
+        assert!(self.aside.is_none(), "one command at a time");
+        self.aside = Some(Aside::Stage(Box::new(stage)));
+    }
+
+    /// Ends the stage, and returns the effect of the command.
+    pub(crate) fn take_stage(&mut self) -> Staged {
+        let Some(Aside::Stage(stage)) = self.aside.take() else {
+            unreachable!("a command was staged")
+        };
+        // The command has waited for nothing in the store.
+        self.forget_wait();
+        stage.staged
+    }
+
+    /// Saves the writes that were kept aside so far, until [`Shard::end_saved`].
+    pub(crate) fn save_aside(&mut self) -> Saved {
+        match &mut self.aside {
+            None => Saved::Nothing,
+            Some(Aside::Stage(stage)) => Saved::Stage(stage.staged.clone()),
+            Some(Aside::Block(block)) => Saved::Block(block.mark()),
+        }
+    }
+
+    /// Keeps the writes that were kept aside after `saved`, or drops them.
+    pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
+        match (&mut self.aside, saved) {
+            (Some(Aside::Block(block)), Saved::Block(_)) if keeps => block.keep(),
+            (Some(Aside::Block(block)), Saved::Block(mark)) => block.take_back(mark),
+            // The requested record must still be fetched.
+            (Some(Aside::Stage(stage)), _) if matches!(stage.staged, Staged::WantsRecord) => {}
+            (Some(Aside::Stage(stage)), Saved::Stage(staged)) if !keeps => stage.staged = staged,
+            _ => {}
+        }
+    }
+
+    /// Whether the record of a key is kept aside, rather than in the store.
+    #[inline]
+    pub(super) fn is_aside(&self, key: &[u8]) -> bool {
+        match &self.aside {
+            None => false,
+            Some(Aside::Stage(_)) => true,
+            Some(Aside::Block(block)) => block.has(key),
+        }
+    }
+
+    /// Reads the record of a key that [`Shard::is_aside`].
+    pub(super) fn read_aside(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
+        let record = match &mut self.aside {
+            Some(Aside::Stage(stage)) => stage.read()?,
+            Some(Aside::Block(block)) => block.read(key),
+            None => unreachable!("it was just looked at"),
+        };
+        self.effort.add(record.map_or(0, |record| record.value.len()));
+        Ok(record)
+    }
+
+    pub(crate) fn is_staged(&self) -> bool {
+        matches!(self.aside, Some(Aside::Stage(_)))
+    }
+
+    /// Keeps a write aside. Returns whether it replaces a value, where that is known.
+    #[cold]
+    pub(super) fn write_aside(
+        &mut self,
+        key: Key<'_>,
+        value: Option<&[u8]>,
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        if let Some(Aside::Stage(stage)) = &mut self.aside {
+            return Ok(stage.write(key.bytes, value, expires_at));
+        }
+        let replaced = self.has(key)?;
+        let version = self.clock.tick(self.now);
+        let Some(Aside::Block(block)) = &mut self.aside else {
+            unreachable!("it was just looked at")
+        };
+        block.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
+        Ok(replaced)
+    }
+
+    pub(super) fn staged_version(&self) -> Option<Version> {
+        match &self.aside {
+            Some(Aside::Stage(stage)) => Some(stage.version),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,599 @@
+//! A shard: a range of tokens, its store, and the clock that gives its writes their versions.
+//!
+//! A shard belongs to one core and is only ever touched there. `Handle::run_on` lends it to a
+//! closure on that core; every client command and every call of the API ends in the methods here.
+//!
+//! # Values on disk
+//!
+//! Where a value has to be read from disk first, or the log has no room for a write, a call fails
+//! with [`Error::Busy`] and nothing has changed; the shard remembers what the call needs. The core
+//! runs the command again when that is there. A closure cannot be run again, so for a closure the
+//! shard reads at once, and the core blocks meanwhile.
+//!
+//! # Durability
+//!
+//! A call leaves behind the position up to which the log must be durable before its answer may
+//! leave: that of its own write, and that of a write whose value it has read. The core holds the
+//! answer until then.
+
+pub(crate) mod dry_run;
+pub mod overlay;
+pub(crate) mod replica;
+mod snapshots;
+mod store;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use gridkv_cluster::{HybridClock, NodeId, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_storage::replicated::Replicated;
+use gridkv_storage::{Durability, LogPosition, LogStats, Record, Stats, Storage, Ticket};
+
+use self::store::Lacks;
+use crate::account::Effort;
+use crate::error::Error;
+use crate::reply_to::Source;
+
+/// Longest key, in bytes.
+pub const KEY_BYTES_MAX: usize = 64 << 10;
+
+/// Values up to this size are small: a command may wait for many of them without special care.
+pub const SMALL_VALUE_BYTES: usize = 64 << 10;
+
+/// The longest time that a timestamp of another node may be ahead of this node's clock.
+const DRIFT_MAX: Duration = Duration::from_millis(500);
+
+/// When a value expires.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Expiry {
+    /// Never.
+    #[default]
+    Never,
+    /// At the same time as the value that it replaces.
+    Keep,
+    /// This long after the write, in whole milliseconds.
+    After(Duration),
+    /// At this time.
+    At(WallTime),
+}
+
+/// The condition under which a value is written.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// None: the value is always written.
+    #[default]
+    Always,
+    /// The key has no value.
+    Absent,
+    /// The key has a value.
+    Present,
+    /// The key has this value.
+    Equals(Vec<u8>),
+    /// The key's value was written by this version ([`Versioned::version`]): compare-and-set.
+    Version(Version),
+}
+
+impl Condition {
+    fn holds_for(&self, current: Option<Record<'_>>) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Absent => current.is_none(),
+            Self::Present => current.is_some(),
+            Self::Equals(value) => current.is_some_and(|record| record.value == value),
+            Self::Version(version) => current.is_some_and(|record| record.version == *version),
+        }
+    }
+}
+
+/// Options for one write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SetOptions {
+    /// When the value expires.
+    pub expiry: Expiry,
+    /// The condition for the write.
+    pub condition: Condition,
+    /// When this write counts as done; `None` for the node's own setting (`durability`). Without
+    /// effect in a store that has no log.
+    pub durability: Option<Durability>,
+}
+
+/// The outcome of a conditional write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SetOutcome {
+    /// Written, with this version.
+    Written(Version),
+    /// The condition does not hold; the key is unchanged.
+    ConditionFailed,
+}
+
+impl SetOutcome {
+    /// The write was given this version.
+    pub fn stamp(&mut self, version: Version) {
+        if let Self::Written(written) = self {
+            *written = version;
+        }
+    }
+}
+
+/// A value with its version, for a compare-and-set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Versioned {
+    /// The value.
+    pub value: Vec<u8>,
+    /// The version that wrote it.
+    pub version: Version,
+    /// When the value expires.
+    pub expires_at: Option<WallTime>,
+}
+
+impl From<Record<'_>> for Versioned {
+    fn from(Record { value, version, expires_at }: Record<'_>) -> Self {
+        Self { value: value.to_vec(), version, expires_at }
+    }
+}
+
+/// Where the writes of commands are kept, if not in the store.
+enum Aside {
+    /// A command is run to find out what it would do.
+    Stage(Box<dry_run::Stage>),
+    /// Several commands are applied as one.
+    Block(overlay::Block),
+}
+
+/// A range of tokens and its store. Not `Send`: it stays on its core.
+pub struct Shard {
+    /// The key that tokens are computed with.
+    token_key: TokenKey,
+    /// The shard's number in the node.
+    index: u16,
+    range: ShardRange,
+    count: u16,
+    /// The shard's store, with its state as a replica.
+    replicated: Replicated<Source>,
+    clock: HybridClock,
+    now: WallTime,
+    value_bytes_max: usize,
+    /// Length of the longest value that any shard of the node was ever given, unless all were
+    /// small.
+    longest_value: Arc<AtomicUsize>,
+    /// Counts the bytes of values that calls read and write.
+    effort: Effort,
+    scratch: Vec<u8>,
+    /// Whether the store has a log, and may have values on disk. The fields below are unused
+    /// without one.
+    has_log: bool,
+    /// Whether the changes may be followed.
+    is_followed: bool,
+    /// When a write counts as done: the node's setting, the store's, and that of the current write.
+    durability: Durability,
+    store_durability: Durability,
+    write_durability: Durability,
+    /// The store's state at its last report. Each read looks at it, so it is kept here.
+    appended: LogPosition,
+    durable: LogPosition,
+    is_failed: bool,
+    /// Whether the disk has no room for what was appended. Nobody waits for that.
+    is_blocked: bool,
+    /// What the current call must wait for before it is run again.
+    lacks: Lacks,
+    /// The position that must be durable before the answer to the current call may leave.
+    hold: Option<LogPosition>,
+    /// Where the current command writes, if not to the store.
+    aside: Option<Aside>,
+    /// Whether values on disk are read at once, and the values read so far.
+    reads_now: bool,
+    brought_in: Vec<Ticket>,
+}
+
+/// A key with the token that the caller has computed.
+#[derive(Clone, Copy, Debug)]
+pub struct Key<'a> {
+    /// The key.
+    pub bytes: &'a [u8],
+    /// Computed with the token key of the shard.
+    pub token: Token,
+}
+
+impl<'a> Key<'a> {
+    /// Computes the token.
+    pub fn new(token_key: &TokenKey, bytes: &'a [u8]) -> Self {
+        Self { bytes, token: token_key.token(bytes) }
+    }
+}
+
+/// The settings that all shards of a node share.
+#[derive(Clone, Debug)]
+pub struct ShardOptions {
+    /// The key that tokens are computed with.
+    pub token_key: TokenKey,
+    /// When a write counts as done.
+    pub durability: Durability,
+    /// Longer values are refused.
+    pub value_bytes_max: usize,
+    /// Length of the longest value that any shard was ever given, and at least [`SMALL_VALUE_BYTES`].
+    pub longest_value: Arc<AtomicUsize>,
+}
+
+impl Shard {
+    pub(crate) fn new(
+        index: u16,
+        count: u16,
+        storage: Box<dyn Storage>,
+        options: ShardOptions,
+        effort: Effort,
+    ) -> Self {
+        let ShardOptions { token_key, durability, value_bytes_max, longest_value } = options;
+        // If the clock went back while the node was down, new writes must still win.
+        let resume_after = storage.version_max().timestamp;
+        Self {
+            index,
+            range: ShardRange::new(index, count),
+            count,
+            token_key,
+            clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
+            now: WallTime::EPOCH,
+            value_bytes_max,
+            longest_value,
+            effort,
+            scratch: Vec::new(),
+            has_log: storage.log_stats().is_some(),
+            is_followed: false,
+            durability,
+            store_durability: durability,
+            write_durability: durability,
+            appended: storage.appended(),
+            durable: storage.durable(),
+            is_failed: storage.has_failed(),
+            is_blocked: false,
+            lacks: Lacks::default(),
+            hold: None,
+            aside: None,
+            reads_now: false,
+            brought_in: Vec::new(),
+            replicated: Replicated::new(storage, durability),
+        }
+    }
+
+    /// The tokens that the shard owns.
+    #[must_use]
+    pub fn range(&self) -> ShardRange {
+        self.range
+    }
+
+    /// Whether the shard owns `key`.
+    #[must_use]
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.range.contains(self.token_key.token(key))
+    }
+
+    /// The time at which expiry is judged: the wall clock at the last turn of the core, or at the
+    /// last [`Shard::refresh_time`].
+    #[must_use]
+    pub fn now(&self) -> WallTime {
+        self.now
+    }
+
+    /// Reads the wall clock again. A closure that uses a shard for milliseconds calls it, so that
+    /// values expire on time.
+    pub fn refresh_time(&mut self) {
+        self.now = self.effort.clock().wall();
+    }
+
+    /// The value of `key`, borrowed from the store.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongShard`], [`Error::Read`].
+    #[inline]
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
+        let key = self.own(key)?;
+        Ok(self.read(key)?.map(|record| record.value))
+    }
+
+    /// The values of `keys`, in order, each handed to `visit` with its index. Faster than single
+    /// calls of [`Shard::get`]: all index buckets and records are fetched into the processor's
+    /// cache before the first is looked at. Best with 8 to 32 keys at a time.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongShard`], before `visit` is called for the first time; [`Error::Read`] for the
+    /// first value that cannot be read.
+    pub fn get_many(
+        &mut self,
+        keys: &[&[u8]],
+        mut visit: impl FnMut(usize, Option<&[u8]>),
+    ) -> Result<(), Error> {
+        const BATCH: usize = 32;
+        // The keys of the first batch are checked by the tokens that it needs anyway.
+        if keys.iter().skip(BATCH).any(|key| !self.owns(key)) {
+            return Err(Error::WrongShard);
+        }
+        let mut must_wait = false;
+        for (batch, keys) in keys.chunks(BATCH).enumerate() {
+            let mut tokens = [Token::MIN; BATCH];
+            for (token, key) in tokens.iter_mut().zip(keys) {
+                *token = self.token_key.token(key);
+                if !self.range.contains(*token) {
+                    return Err(Error::WrongShard);
+                }
+            }
+            self.replicated.store_mut().prefetch(&tokens[..keys.len()]);
+            for (index, (token, bytes)) in tokens.iter().zip(keys).enumerate() {
+                match self.read(Key { bytes, token: *token }) {
+                    Ok(found) => visit(batch * BATCH + index, found.map(|record| record.value)),
+                    // All missing values are read at the same time.
+                    Err(Error::Busy) => must_wait = true,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        if must_wait { Err(Error::Busy) } else { Ok(()) }
+    }
+
+    /// The value of `key` with its version.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::get`].
+    pub fn get_versioned(&mut self, key: &[u8]) -> Result<Option<Versioned>, Error> {
+        let key = self.own(key)?;
+        Ok(self.read(key)?.map(Versioned::from))
+    }
+
+    /// Sets `key` to a value that does not expire.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongShard`], [`Error::OutOfMemory`], [`Error::KeyTooLarge`],
+    /// [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also [`Error::Read`],
+    /// [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
+    #[inline]
+    pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        let key = self.own(key)?;
+        self.write(key, value, None).map(|_| ())
+    }
+
+    /// Sets `key` to a value if the options' condition holds. The check and the write are one step.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn set_with(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        options: &SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        let key = self.own(key)?;
+        self.write_durability = options.durability.unwrap_or(self.durability);
+        let result = self.set_if(key, value, options);
+        self.write_durability = self.durability;
+        result
+    }
+
+    fn set_if(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        options: &SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        let mut expires_at = match options.expiry {
+            Expiry::Never | Expiry::Keep => None,
+            Expiry::After(duration) => Some(self.now + duration),
+            Expiry::At(time) => Some(time),
+        };
+        // Whether a key exists is known without its value.
+        let keeps_expiry = options.expiry == Expiry::Keep;
+        let holds = match &options.condition {
+            Condition::Always if !keeps_expiry => true,
+            Condition::Absent => !self.has(key)?,
+            Condition::Present if !keeps_expiry => self.has(key)?,
+            condition => {
+                let current = self.look(key)?;
+                if keeps_expiry {
+                    expires_at = current.and_then(|record| record.expires_at);
+                }
+                condition.holds_for(current)
+            }
+        };
+        if !holds {
+            return Ok(SetOutcome::ConditionFailed);
+        }
+        if expires_at.is_some_and(|time| time <= self.now) {
+            self.remove(key)?;
+            return Ok(SetOutcome::Written(self.latest()));
+        }
+        self.write(key, value, expires_at)?;
+        Ok(SetOutcome::Written(self.latest()))
+    }
+
+    /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None`
+    /// deletes the key. Returns the second value that `change` returned. An unchanged value is not
+    /// written.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn update<T>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
+    ) -> Result<T, Error> {
+        let key = self.own(key)?;
+        let current = self.read(key)?;
+        let expires_at = current.and_then(|record| record.expires_at);
+        let (value, result) = change(current.map(|record| record.value));
+        if value.as_deref() == current.map(|record| record.value) {
+            return Ok(result);
+        }
+        match value {
+            Some(value) => self.write(key, &value, expires_at).map(|_| ())?,
+            None => self.remove(key).map(|_| ())?,
+        }
+        Ok(result)
+    }
+
+    /// Deletes `key`. Returns whether it had a value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongShard`]; with a store on disk also [`Error::Busy`], [`Error::DiskFull`],
+    /// [`Error::LogFailed`]. The key is unchanged.
+    pub fn delete(&mut self, key: &[u8]) -> Result<bool, Error> {
+        let key = self.own(key)?;
+        self.remove(key)
+    }
+
+    /// Deletes `key` if it still has the value of `version`. Returns whether it had.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn compare_and_delete(&mut self, key: &[u8], version: Version) -> Result<bool, Error> {
+        let key = self.own(key)?;
+        self.remove_version(key, version)
+    }
+
+    /// Deletes `key` and returns the value that it had.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn take(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let key = self.own(key)?;
+        let value = self.read(key)?.map(|record| record.value.to_vec());
+        if value.is_some() {
+            self.remove(key)?;
+        }
+        Ok(value)
+    }
+
+    /// Appends to the value of `key`, keeping its expiry, or sets the value if there is none. Returns the
+    /// new length in bytes.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn append(&mut self, key: &[u8], suffix: &[u8]) -> Result<usize, Error> {
+        let key = self.own(key)?;
+        self.extend(key, suffix)
+    }
+
+    /// Whether `key` has a value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongShard`].
+    pub fn exists(&mut self, key: &[u8]) -> Result<bool, Error> {
+        let key = self.own(key)?;
+        self.uses(key)
+    }
+
+    /// Adds `delta` to the decimal integer under `key`, keeping its expiry. A key without a value
+    /// counts as 0. Returns the sum.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`Shard::set`].
+    pub fn increment(&mut self, key: &[u8], delta: i64) -> Result<i64, Error> {
+        let key = self.own(key)?;
+        self.add(key, delta)
+    }
+
+    /// When `key` expires: `None` without a value, `Some(None)` if it never expires.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::get`].
+    pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>, Error> {
+        let key = self.own(key)?;
+        Ok(self.look(key)?.map(|record| record.expires_at))
+    }
+
+    /// Sets or removes the expiry of `key`. Returns whether the key has a value.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool, Error> {
+        let key = self.own(key)?;
+        let expires_at = match expiry {
+            Expiry::Never => None,
+            Expiry::Keep => return self.has(key),
+            Expiry::After(duration) => Some(self.now + duration),
+            Expiry::At(time) => Some(time),
+        };
+        self.set_expiry(key, expires_at)
+    }
+
+    /// Counters and sizes of the store.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.replicated.store().stats()
+    }
+
+    /// Counters and sizes of the store's log; `None` for a store without one.
+    #[must_use]
+    pub fn log_stats(&self) -> Option<LogStats> {
+        self.replicated.store().log_stats()
+    }
+
+    #[doc(hidden)]
+    pub fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
+        Key::new(&self.token_key, bytes)
+    }
+
+    /// Makes the shard compute tokens with another key. Returns `false` if its store is not empty.
+    pub(crate) fn rekey(&mut self, token_key: &TokenKey) -> bool {
+        if !self.replicated.store_mut().rekey(token_key) {
+            return false;
+        }
+        self.token_key = token_key.clone();
+        true
+    }
+
+    fn own<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
+        let key = self.key(bytes);
+        if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }
+    }
+}
+
+/// A decimal integer of 64 bits in its one canonical form: no plus sign, no leading zero, no blank.
+pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
+    let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
+    let canonical = match digits {
+        [] => false,
+        [b'0'] => digits.len() == bytes.len(),
+        [b'0', ..] => false,
+        _ => digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit),
+    };
+    if !canonical {
+        return None;
+    }
+    std::str::from_utf8(bytes).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_canonical_form_of_an_integer_is_one() {
+        let good: [(&[u8], i64); 5] = [
+            (b"0", 0),
+            (b"-1", -1),
+            (b"12", 12),
+            (b"9223372036854775807", i64::MAX),
+            (b"-9223372036854775808", i64::MIN),
+        ];
+        for (text, number) in good {
+            assert_eq!(parse_integer(text), Some(number));
+        }
+        let bad: [&[u8]; 9] =
+            [b"", b"-", b"+1", b"01", b"-0", b" 1", b"1 ", b"9223372036854775808", b"1e3"];
+        for text in bad {
+            assert_eq!(parse_integer(text), None, "{}", String::from_utf8_lossy(text));
+        }
+    }
+}

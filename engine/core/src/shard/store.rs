@@ -1,0 +1,679 @@
+//! How a shard uses its store: the reads and writes of commands, and what they must wait for.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Mutation, NodeId, Token, Version, WallTime};
+use gridkv_storage::changes::ChangeLog;
+use gridkv_storage::{
+    Accepted, Applied, Durability, Entry, Eviction, KeyRange, LogPosition, Lookup, OnDisk,
+    ReadError, Record, Step, Ticket,
+};
+
+use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use crate::account::Effort;
+use crate::error::Error;
+use crate::wait::{Done, Hold, HoldState, Wait, Waits};
+
+/// Keys that a call may lack at the same time. It asks for further ones when it is run again.
+const LACKED_COUNT_MAX: usize = 16 << 10;
+
+/// The most that the values may have together which a transaction asks the disk for at a time.
+const LACKED_BYTES_MAX: usize = 256 << 20;
+
+/// What a call needs before it can be run.
+#[derive(Debug, Default)]
+pub(crate) struct Lacks {
+    /// Keys whose records must be in memory, perhaps with duplicates.
+    records: Vec<(Token, Vec<u8>)>,
+    /// Operations that the store waits for already.
+    tickets: Vec<Ticket>,
+}
+
+impl Lacks {
+    const fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.tickets.is_empty()
+    }
+
+    /// Notes that a call needs the record of `key`. Returns the error of the call.
+    #[cold]
+    fn record(&mut self, key: Key<'_>) -> Error {
+        if self.records.len() < LACKED_COUNT_MAX {
+            self.records.push((key.token, key.bytes.to_vec()));
+        }
+        Error::Busy
+    }
+
+    /// Notes that a call waits for a ticket. Returns the error of the call.
+    fn ticket(&mut self, ticket: Ticket) -> Error {
+        self.tickets.push(ticket);
+        Error::Busy
+    }
+}
+
+/// The operations of commands. Keys come with their tokens, which were needed to find the shard.
+#[doc(hidden)] // For drivers: no part of the embedded API.
+impl Shard {
+    /// The record of `key`. Counts as a use of the key.
+    #[inline]
+    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        if self.is_aside(key.bytes) {
+            return self.read_aside(key.bytes);
+        }
+        if self.has_log {
+            self.prepare(key)?;
+        }
+        match self.replicated.store_mut().get(key.token, key.bytes, self.now) {
+            Lookup::Found(record) => {
+                self.effort.add(record.value.len());
+                Ok(Some(record))
+            }
+            Lookup::Absent => Ok(None),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key)),
+        }
+    }
+
+    /// The record of `key`. Does not count as a use.
+    #[inline]
+    pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        if self.is_aside(key.bytes) {
+            return self.read_aside(key.bytes);
+        }
+        if self.has_log {
+            self.prepare(key)?;
+        }
+        match self.replicated.store().peek(key.token, key.bytes, self.now) {
+            Lookup::Found(record) => {
+                self.effort.add(record.value.len());
+                Ok(Some(record))
+            }
+            Lookup::Absent => Ok(None),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key)),
+        }
+    }
+
+    /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
+    pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
+        if self.is_aside(key.bytes) {
+            return self.read_aside(key.bytes).map(|record| record.is_some());
+        }
+        if self.has_log {
+            self.hold_for(key);
+            self.ask_disk(key)?;
+        }
+        let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
+        let is_there = is_there(found);
+        is_there.map_err(|OnDisk| self.lacks.record(key))
+    }
+
+    /// Whether the key has a value, which may stay on disk. Does not count as a use.
+    #[inline]
+    pub(crate) fn has(&mut self, key: Key<'_>) -> Result<bool, Error> {
+        if self.is_aside(key.bytes) {
+            return self.read_aside(key.bytes).map(|record| record.is_some());
+        }
+        if self.has_log {
+            self.hold_for(key);
+            self.ask_disk(key)?;
+        }
+        let found = self.replicated.store().peek(key.token, key.bytes, self.now);
+        is_there(found).map_err(|OnDisk| self.lacks.record(key))
+    }
+
+    /// Writes a value. Returns whether it replaced one. The caller checks for an expiry that has
+    /// passed.
+    #[inline]
+    pub fn write(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        self.effort.add(value.len());
+        self.check_sizes(key, value)?;
+        if value.len() > SMALL_VALUE_BYTES {
+            self.longest_value.fetch_max(value.len(), Ordering::Relaxed);
+        }
+        self.apply(key, Some(value), expires_at)
+    }
+
+    /// Whether a key and a value are short enough.
+    pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<(), Error> {
+        if key.bytes.len() > KEY_BYTES_MAX {
+            return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
+        }
+        if value.len() > self.value_bytes_max {
+            let max_bytes = self.value_bytes_max;
+            return Err(Error::ValueTooLarge { bytes: value.len(), max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Deletes a key. Returns whether it had a value; if not, nothing is written.
+    #[inline]
+    pub fn remove(&mut self, key: Key<'_>) -> Result<bool, Error> {
+        if !self.has(key)? {
+            return Ok(false);
+        }
+        self.apply(key, None, None)
+    }
+
+    /// Deletes a key if it still has the value of `version`. Returns whether it had.
+    pub(crate) fn remove_version(&mut self, key: Key<'_>, version: Version) -> Result<bool, Error> {
+        let is_it = self.version_of(key)? == Some(version);
+        if is_it { self.remove(key) } else { Ok(false) }
+    }
+
+    /// The version of the key's value, which may stay on disk. Does not count as a use.
+    pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>, Error> {
+        if self.is_aside(key.bytes) {
+            return self.read_aside(key.bytes).map(|found| found.map(|record| record.version));
+        }
+        if !self.has(key)? {
+            return Ok(None);
+        }
+        match self.replicated.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Value(record) => Ok(Some(record.version)),
+            Accepted::OnDisk(version) => Ok(Some(version)),
+            Accepted::Unknown => Err(self.lacks.record(key)),
+            Accepted::Nothing | Accepted::Deleted(_) | Accepted::Ended(..) => Ok(None),
+        }
+    }
+
+    /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
+    pub(crate) fn extend(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize, Error> {
+        let max_bytes = self.value_bytes_max;
+        self.rewrite(key, |value, _| {
+            let bytes = value.len() + suffix.len();
+            if bytes > max_bytes {
+                return Err(Error::ValueTooLarge { bytes, max_bytes });
+            }
+            value.extend_from_slice(suffix);
+            Ok((true, bytes))
+        })
+    }
+
+    /// Sets or removes the expiry, by writing the value again. Returns whether there was a value. A
+    /// time that has passed deletes the key.
+    pub(crate) fn set_expiry(
+        &mut self,
+        key: Key<'_>,
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        if expires_at.is_some_and(|time| time <= self.now) {
+            return self.remove(key);
+        }
+        let mut scratch = std::mem::take(&mut self.scratch);
+        scratch.clear();
+        let found = self.look(key).map(|found| {
+            let value = found.map(|record| record.value);
+            scratch.extend_from_slice(value.unwrap_or_default());
+            value.is_some()
+        });
+        let result = match found {
+            Ok(true) => self.write(key, &scratch, expires_at),
+            other => other,
+        };
+        self.keep_scratch(scratch);
+        result
+    }
+
+    /// Rewrites a value in the shard's scratch buffer, keeping its expiry. `change` sees the value,
+    /// empty if there is none, and says whether to write it.
+    pub(crate) fn rewrite<T, E: From<Error>>(
+        &mut self,
+        key: Key<'_>,
+        change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
+    ) -> Result<T, E> {
+        let mut scratch = std::mem::take(&mut self.scratch);
+        scratch.clear();
+        let result = self.rewrite_in(&mut scratch, key, change);
+        self.keep_scratch(scratch);
+        result
+    }
+
+    fn rewrite_in<T, E: From<Error>>(
+        &mut self,
+        scratch: &mut Vec<u8>,
+        key: Key<'_>,
+        change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
+    ) -> Result<T, E> {
+        let current = self.read(key)?;
+        let expires_at = current.and_then(|record| record.expires_at);
+        scratch.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
+        let (must_write, result) = change(scratch, current.is_some())?;
+        if must_write {
+            self.write(key, scratch, expires_at)?;
+        }
+        Ok(result)
+    }
+
+    pub fn add(&mut self, key: Key<'_>, delta: i64) -> Result<i64, Error> {
+        self.rewrite(key, |value, found| {
+            let current = if found { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
+            let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
+            value.clear();
+            value.extend_from_slice(itoa::Buffer::new().format(sum).as_bytes());
+            Ok((true, sum))
+        })
+    }
+
+    fn apply(
+        &mut self,
+        key: Key<'_>,
+        value: Option<&[u8]>,
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        if self.aside.is_some() {
+            return self.write_aside(key, value, expires_at);
+        }
+        if self.has_log {
+            self.ask_disk(key)?;
+        }
+        let version = self.clock.tick(self.now);
+        let mutation = Mutation { key: key.bytes, value, version, expires_at };
+        match self.replicated.apply(key.token, &mutation, self.now) {
+            Ok(Applied::Won { replaced }) => {
+                if self.has_log {
+                    self.note_write();
+                }
+                Ok(replaced)
+            }
+            Ok(Applied::Superseded) => panic!("a new version wins over all that went before"),
+            Err(refused) => Err(self.refused(refused)),
+        }
+    }
+
+    /// The error for callers when the store refuses a write.
+    pub(super) fn refused(&mut self, refused: gridkv_storage::Error) -> Error {
+        use gridkv_storage::Error as Refused;
+        match refused {
+            Refused::Busy(ticket) => self.lacks.ticket(ticket),
+            Refused::DiskFull => Error::DiskFull,
+            Refused::LogFailed => Error::LogFailed,
+            Refused::OutOfMemory { used_bytes, max_bytes, .. } => {
+                Error::OutOfMemory { used_bytes, max_bytes }
+            }
+            Refused::TooLarge { value_bytes, .. } => {
+                Error::ValueTooLarge { bytes: value_bytes, max_bytes: self.value_bytes_max }
+            }
+        }
+    }
+
+    pub(crate) fn latest(&self) -> Version {
+        if let Some(version) = self.staged_version() {
+            return version;
+        }
+        Version { timestamp: self.clock.latest(), node: NodeId(0) }
+    }
+
+    /// Keeps the buffer for the next use, unless it has grown large.
+    fn keep_scratch(&mut self, scratch: Vec<u8>) {
+        if scratch.capacity() <= 64 << 10 {
+            self.scratch = scratch;
+        }
+    }
+
+    pub(crate) const fn effort(&self) -> &Effort {
+        &self.effort
+    }
+
+    /// Whether the current call lacks as many records as may be read at a time.
+    pub(crate) fn lacks_enough(&self) -> bool {
+        let value_bytes = self.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
+        self.lacks.records.len() * value_bytes >= LACKED_BYTES_MAX
+    }
+
+    pub(crate) fn set_now(&mut self, now: WallTime) {
+        self.now = now;
+    }
+
+    pub(crate) fn prefetch(&self, tokens: &[Token]) {
+        self.replicated.store().prefetch(tokens);
+    }
+
+    /// Removes values that had expired by `until`.
+    pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
+        self.replicated.store_mut().collect_expired(budget, until)
+    }
+
+    pub fn walk(
+        &mut self,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(Entry<'_>),
+    ) -> Result<Option<Token>, Error> {
+        self.hold_for_all();
+        match self.replicated.store_mut().walk(from, budget, self.now, visit) {
+            Step::Done(next) => Ok(next),
+            Step::Loading(ticket) => Err(self.lacks.ticket(ticket)),
+        }
+    }
+
+    /// Visits keys in the order of their bytes: see [`Keyspace::walk_range`](gridkv_storage::Keyspace::walk_range). `None` when
+    /// the store does not keep it.
+    pub fn walk_range(
+        &mut self,
+        range: &KeyRange,
+        budget: usize,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<Option<Vec<u8>>>, Error> {
+        self.hold_for_all();
+        match self.replicated.store_mut().walk_range(range, budget, self.now, visit) {
+            None => Ok(None),
+            Some(Step::Done(next)) => Ok(Some(next)),
+            Some(Step::Loading(ticket)) => Err(self.lacks.ticket(ticket)),
+        }
+    }
+
+    pub fn random_key(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.hold_for_all();
+        match self.replicated.store_mut().random(self.now) {
+            Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
+            Step::Loading(ticket) => Err(self.lacks.ticket(ticket)),
+        }
+    }
+
+    pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
+        // A block may have brought in the record of another shard, without what the store knows beside it.
+        let is_own = self.range.contains(key.token);
+        is_own.then(|| self.replicated.store().idle_time(key.token, key.bytes, self.now)).flatten()
+    }
+
+    pub(crate) fn frequency(&self, key: Key<'_>) -> Option<u8> {
+        let is_own = self.range.contains(key.token);
+        is_own.then(|| self.replicated.store().frequency(key.token)).flatten()
+    }
+
+    pub fn record_bytes(&self, key: Key<'_>) -> Option<u64> {
+        let is_own = self.range.contains(key.token);
+        is_own
+            .then(|| self.replicated.store().record_bytes(key.token, key.bytes, self.now))
+            .flatten()
+    }
+
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    pub(crate) fn clear(&mut self) -> Result<(), Error> {
+        let version = self.clock.tick(self.now);
+        if let Err(error) = self.replicated.clear(version) {
+            return Err(self.refused(error));
+        }
+        if self.has_log {
+            self.note_write();
+        }
+        Ok(())
+    }
+
+    pub fn reset_stats(&mut self) {
+        self.replicated.store_mut().reset_stats();
+    }
+
+    pub fn set_memory_limit(&mut self, node_bytes_max: Option<u64>, eviction: Eviction) {
+        let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.count));
+        self.replicated.store_mut().set_memory_limit(shard_bytes_max, eviction);
+    }
+}
+
+/// What calls have to wait for.
+#[doc(hidden)] // For drivers: no part of the embedded API.
+impl Shard {
+    /// Prepares to show a record: its mutation may have to become durable first, and for a call
+    /// that cannot be run again the value is read at once.
+    fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
+        self.hold_for(key);
+        if self.reads_now {
+            let found = self.replicated.store().peek(key.token, key.bytes, self.now);
+            if matches!(found, Lookup::OnDisk | Lookup::Unknown) {
+                self.read_now(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// For a call that cannot be run again: reads at once whether the key has a value, if only the disk knows.
+    fn ask_disk(&mut self, key: Key<'_>) -> Result<(), Error> {
+        if self.reads_now
+            && self.replicated.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
+        {
+            self.read_now(key)?;
+        }
+        Ok(())
+    }
+
+    fn read_now(&mut self, key: Key<'_>) -> Result<(), Error> {
+        let brought_in = self.replicated.store_mut().load_now(key.token, key.bytes);
+        self.brought_in.push(brought_in.map_err(Error::from)?);
+        Ok(())
+    }
+
+    /// No client may see a value that a crash could take back.
+    fn hold_for(&mut self, key: Key<'_>) {
+        if self.durability == Durability::Commit
+            && self.durable < self.appended
+            && let Some(position) = self.replicated.store().unsettled(key.token, key.bytes)
+        {
+            self.hold_until(position);
+        }
+    }
+
+    /// Like [`Shard::hold_for`], for any keys.
+    fn hold_for_all(&mut self) {
+        if self.durability == Durability::Commit {
+            self.hold_until(self.appended);
+        }
+    }
+
+    pub(super) fn note_write(&mut self) {
+        self.appended = self.replicated.store().appended();
+        if self.write_durability == Durability::Commit {
+            if self.store_durability != Durability::Commit {
+                self.replicated.store_mut().request_commit();
+            }
+            self.hold_until(self.appended);
+        }
+    }
+
+    /// Runs a call. Returns `None` when it lacks a record or room: then it has changed nothing, and must be run again.
+    #[inline]
+    pub fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Done<T>> {
+        let result = work(self);
+        let hold = self.take_hold();
+        self.lacks.is_empty().then_some(Done { result, hold })
+    }
+
+    /// Holds this call's answer until its writes are durable, whichever of its runs has made them.
+    pub(crate) fn hold_written(&mut self) {
+        if self.has_log {
+            self.note_write();
+        }
+    }
+
+    /// Holds this call's answer until all earlier writes are durable.
+    pub fn hold_all(&mut self) {
+        self.replicated.store_mut().request_commit();
+        self.appended = self.replicated.store().appended();
+        self.hold_until(self.appended);
+    }
+
+    pub(crate) fn hold_until(&mut self, position: LogPosition) {
+        if position > self.durable {
+            self.hold = self.hold.max(Some(position));
+        }
+    }
+
+    /// The position that must be durable before the answer to the last call may leave.
+    #[inline]
+    pub(crate) fn take_hold(&mut self) -> Option<Hold> {
+        self.hold.take().map(|position| Hold { shard: self.index, position })
+    }
+
+    /// What the last call waits for; empty if it has ended. Otherwise it has changed nothing, and must be run again.
+    pub(crate) fn take_waits(&mut self) -> Waits {
+        if self.lacks.is_empty() {
+            return Waits::new();
+        }
+        // It has shown nothing either.
+        self.hold = None;
+        let Lacks { records, mut tickets } = std::mem::take(&mut self.lacks);
+        let mut seen = BTreeSet::new();
+        let mut keys: Vec<(Token, &[u8])> =
+            records.iter().map(|(token, key)| (*token, &key[..])).collect();
+        keys.retain(|key| seen.insert(*key));
+        if !keys.is_empty() {
+            tickets.push(self.replicated.store_mut().load_all(&keys));
+        }
+        tickets.into_iter().map(|ticket| Wait { shard: self.index, ticket }).collect()
+    }
+
+    /// Whether the current call has to be run again.
+    pub(crate) const fn lacks_something(&self) -> bool {
+        !self.lacks.is_empty()
+    }
+
+    /// Cleans up after a panic of a call: its writes are dropped, and it waits for nothing.
+    pub fn abandon(&mut self) {
+        self.aside = None;
+        self.write_durability = self.durability;
+        self.hold = None;
+        self.reading_ends();
+    }
+
+    /// Forgets what a call waited for that is not run again.
+    pub fn forget_wait(&mut self) {
+        if !self.lacks.is_empty() {
+            self.lacks = Lacks::default();
+        }
+    }
+
+    /// Runs `work` that cannot be run again: values on disk are read at once, while the core
+    /// blocks.
+    pub fn reading_now<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        assert!(!self.reads_now && self.brought_in.is_empty(), "one call at a time");
+        self.reads_now = true;
+        let result = work(self);
+        self.reading_ends();
+        result
+    }
+
+    fn reading_ends(&mut self) {
+        self.reads_now = false;
+        self.forget_wait();
+        for ticket in self.brought_in.drain(..) {
+            self.replicated.store_mut().release(ticket);
+        }
+    }
+
+    /// Lets the store handle finished disk operations, and start new ones.
+    #[inline]
+    pub(crate) fn turn(&mut self, now: Instant) {
+        self.replicated.store_mut().turn(now);
+        if self.has_log {
+            let durable = self.replicated.store().durable();
+            assert!(durable >= self.durable, "what is durable stays so");
+            self.appended = self.replicated.store().appended();
+            self.durable = durable;
+            self.is_failed = self.replicated.store().has_failed();
+            self.is_blocked = self.replicated.store().is_blocked();
+        }
+    }
+
+    pub(crate) fn turn_due_at(&self) -> Option<Instant> {
+        self.replicated.store().turn_due_at()
+    }
+
+    pub(crate) fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
+        self.replicated.store_mut().poll_ready()
+    }
+
+    pub(crate) fn release(&mut self, ticket: Ticket) {
+        self.replicated.store_mut().release(ticket);
+    }
+
+    pub(crate) fn has_log(&self) -> bool {
+        self.has_log
+    }
+
+    /// Whether records were missing when the store was opened.
+    pub(crate) fn has_lost_records(&self) -> bool {
+        self.replicated.store().log_stats().is_some_and(|log| log.lost_count > 0)
+    }
+
+    /// Whether damage was found in the store's files.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.replicated.store().log_stats().is_some_and(|log| log.damaged_count > 0)
+    }
+
+    /// Whether the store refuses writes after an error.
+    pub fn has_failed(&self) -> bool {
+        self.is_failed
+    }
+
+    /// Whether the disk has no room for more values.
+    pub fn is_full(&self) -> bool {
+        self.replicated.store().log_stats().is_some_and(|log| log.full_count > 0)
+    }
+
+    pub fn index(&self) -> u16 {
+        self.index
+    }
+
+    /// The state of a hold, as of the last turn.
+    pub(crate) fn standing(&self, position: LogPosition) -> HoldState {
+        if position <= self.durable {
+            HoldState::Durable
+        } else if self.is_failed || self.is_blocked {
+            HoldState::Lost
+        } else {
+            HoldState::Waiting
+        }
+    }
+
+    /// The position up to which holds are decided, whether they succeeded or failed.
+    pub(crate) fn decided(&self) -> LogPosition {
+        if self.is_failed || self.is_blocked { LogPosition(u64::MAX) } else { self.durable }
+    }
+
+    /// Changes when a write counts as done.
+    pub fn set_durability(&mut self, durability: Durability) {
+        self.durability = durability;
+        self.write_durability = durability;
+        self.replicated.set_durability(durability);
+    }
+
+    /// Sends all later changes to `changes`, where they can be followed.
+    pub fn set_changes(&mut self, changes: ChangeLog) {
+        self.replicated.set_changes(changes);
+        self.is_followed = true;
+    }
+
+    /// Shows changes to followers: see
+    /// [`Replicated::show_changes`](gridkv_storage::replicated::Replicated::show_changes).
+    pub fn show_changes(&mut self) -> bool {
+        self.replicated.show_changes()
+    }
+
+    /// Whether the core's loop has work to do after a write.
+    pub fn needs_turns(&self) -> bool {
+        self.has_log || self.is_followed
+    }
+
+    /// Makes all writes durable, while the core blocks. Nothing is written after it.
+    pub(crate) fn close(&mut self) {
+        self.replicated.store_mut().close();
+        self.durable = self.replicated.store().durable();
+        self.is_failed = self.replicated.store().has_failed();
+    }
+}
+
+/// Whether a lookup has found a value, which may be on disk.
+fn is_there(found: Lookup<'_>) -> Result<bool, OnDisk> {
+    match found {
+        Lookup::Found(_) | Lookup::OnDisk => Ok(true),
+        Lookup::Absent => Ok(false),
+        Lookup::Unknown => Err(OnDisk),
+    }
+}

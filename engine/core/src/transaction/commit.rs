@@ -1,0 +1,95 @@
+//! The writes of a transaction on one core, whose keys it has locked.
+
+use smallvec::SmallVec;
+
+use crate::account::Effort;
+use crate::error::Error;
+use crate::shard::overlay::Written;
+use crate::shard::{Key, Shard};
+use crate::shards::{Shards, for_all};
+
+#[derive(Default)]
+pub(crate) struct Commit {
+    pub(super) writes: Vec<Written>,
+    /// Whether it removes all keys.
+    pub(super) is_flush: bool,
+    /// The writes that were applied, or the shards that were cleared.
+    done_count: usize,
+}
+
+impl Commit {
+    /// True when there is only something to unlock.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.writes.is_empty() && !self.is_flush
+    }
+
+    pub(crate) const fn has_written(&self) -> bool {
+        self.done_count > 0
+    }
+
+    /// Applies the writes from where it has stopped.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`]. After [`Error::Busy`] it is called again.
+    pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<(), Error> {
+        if self.is_flush {
+            for shard in shards.iter_mut().skip(self.done_count) {
+                shard.clear()?;
+                self.done_count += 1;
+            }
+            return Ok(());
+        }
+        if self.done_count == 0 {
+            self.admit(shards)?;
+        }
+        // Where no crash could divide them, many writes take several turns.
+        if self.done_count < self.writes.len() {
+            let rest = &self.writes[self.done_count..];
+            let part = &rest[..turn_count(rest)];
+            for shard in shards.iter_mut() {
+                let mutations = shard.stamp(part);
+                shard.apply_all(&mutations);
+            }
+            self.done_count += part.len();
+            shards.effort().add(Effort::TURN);
+            if part.len() < rest.len() {
+                return Err(Error::Busy);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that all shards take their writes, and applies them if that has to be or can be done in this turn.
+    fn admit(&mut self, shards: &mut Shards) -> Result<(), Error> {
+        if shards.have_logs() {
+            // Some stores have to read whether a key exists.
+            for_all(&self.writes, |it| {
+                shards.of(it.token).has(Key { bytes: &it.key, token: it.token })
+            })?;
+        }
+        let stamp = |shard: &mut Shard| shard.stamp(&self.writes);
+        let by_shard: SmallVec<[_; 1]> = shards.iter_mut().map(stamp).collect();
+        shards.iter_mut().zip(&by_shard).try_for_each(|(shard, its)| shard.admit(its))?;
+        if shards.have_logs() || turn_count(&self.writes) == self.writes.len() {
+            shards.iter_mut().zip(&by_shard).for_each(|(shard, its)| shard.apply_all(its));
+            shards.effort().add(self.writes.iter().map(cost).sum());
+            self.done_count = self.writes.len();
+        }
+        Ok(())
+    }
+}
+
+fn cost(write: &Written) -> usize {
+    Effort::REQUEST + write.value.as_ref().map_or(0, Vec::len)
+}
+
+/// The number of writes that one turn applies: at least one.
+fn turn_count(writes: &[Written]) -> usize {
+    let mut spent = 0;
+    let is_last = |write| {
+        spent += cost(write);
+        spent >= Effort::TURN
+    };
+    writes.iter().position(is_last).map_or(writes.len(), |last| last + 1)
+}

@@ -1,0 +1,262 @@
+//! Requests that run as one: those between MULTI and EXEC, a script, or a command whose keys belong together.
+//!
+//! A transaction whose keys are on its client's core, unlocked and in memory runs at once. Every other one takes the
+//! same way, by two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
+//!
+//! ```text
+//!   lock and copy, core by core -> run once on the copies -> write and unlock, all cores at once -> reply
+//! ```
+//!
+//! In a cluster only a transaction on one key runs as one: see [`key_block`](super::commands::key_block).
+//!
+//! # Invariants
+//!
+//! - A transaction waits for a lock only while it holds none on a core with a higher number. So there is no deadlock.
+//! - It has all its locks before it releases the first. So no client sees a part of it.
+//! - After a crash each shard has all of its writes, or none.
+//! - If one core refuses its writes after another has accepted them, the client is told that only a part was written.
+
+pub(crate) mod commit;
+pub(crate) mod execution;
+
+use std::sync::Arc;
+
+use gridkv_cluster::Version;
+use smallvec::SmallVec;
+
+use crate::commands::scope::{Bench, Memo, PART_TIME, Rights, run_request};
+use crate::commands::{Command, Flag, Run};
+use crate::error::Error;
+use crate::job::Access;
+use crate::resp::{Protocol, Reply, encode_command};
+use crate::shard::Shard;
+use crate::shard::overlay::{Block, Found, Written};
+
+/// The words of a request, starting with its name.
+pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
+
+#[derive(Debug)]
+struct Queued {
+    command: &'static Command,
+    /// The command that the client has named: the same, or one that stands for it.
+    named: &'static Command,
+    /// The end of its words, which begin at the end of the last request's.
+    word_end: usize,
+    /// Its reply, if that is known before the transaction runs.
+    reply: Option<Vec<u8>>,
+}
+
+/// Requests that run as one.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// All words, one after the other.
+    bytes: Vec<u8>,
+    /// The end of each word.
+    ends: Vec<usize>,
+    requests: Vec<Queued>,
+    /// Whether its replies are those of an EXEC.
+    is_multi: bool,
+    /// The rights of its scripts; `None` for all. The caller checks other requests.
+    pub rights: Option<Arc<dyn Rights>>,
+    /// Nothing runs if one of these has changed.
+    pub watches: Vec<Watch>,
+    /// The protocol of the replies.
+    pub protocol: Protocol,
+    /// Set for reads that can also be served key by key. They are declined if their values or replies have more bytes
+    /// than this, or if a key cannot be read.
+    pub declined_above: Option<usize>,
+}
+
+/// A watched key, with its version at that time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Watch {
+    /// The key.
+    pub key: Vec<u8>,
+    /// `None` if the key had no value.
+    pub version: Option<Version>,
+}
+
+/// How far a transaction has run.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// The next request.
+    next: usize,
+    memo: Memo,
+    /// The replies so far.
+    pub(crate) out: Vec<u8>,
+}
+
+impl Transaction {
+    /// A transaction for the requests between MULTI and EXEC.
+    pub fn of_multi() -> Self {
+        // Room for a usual one: growing from nothing would cost more than running it.
+        let (bytes, ends, requests) =
+            (Vec::with_capacity(1_024), Vec::with_capacity(32), Vec::with_capacity(16));
+        Self { bytes, ends, requests, is_multi: true, ..Self::default() }
+    }
+
+    /// A transaction of one command.
+    pub fn of(command: &'static Command, words: &[&[u8]]) -> Self {
+        let mut transaction = Self::default();
+        transaction.push(command, command, words);
+        transaction
+    }
+
+    /// Adds a request: the command, the one that the client has named, and the words.
+    pub fn push(&mut self, command: &'static Command, named: &'static Command, words: &[&[u8]]) {
+        for word in words {
+            self.bytes.extend_from_slice(word);
+            self.ends.push(self.bytes.len());
+        }
+        self.requests.push(Queued { command, named, word_end: self.ends.len(), reply: None });
+    }
+
+    /// Whether a request runs a script.
+    pub(crate) fn has_scripts(&self) -> bool {
+        self.requests.iter().any(|request| request.command.is_script())
+    }
+
+    /// The command that the client has named for a request: EVALSHA, where EVAL runs.
+    pub fn named(&self, index: usize) -> &'static Command {
+        self.requests[index].named
+    }
+
+    /// The use that it makes of its keys.
+    pub(crate) fn access(&self) -> Access {
+        let reads = |it: &Queued| it.reply.is_some() || it.command.access() == Access::Read;
+        if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.ends[..]) + size_of_val(&self.requests[..])
+    }
+
+    /// The number of requests.
+    pub fn request_count(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Whether its replies are the elements of one array, as those of EXEC.
+    pub const fn is_multi(&self) -> bool {
+        self.is_multi
+    }
+
+    /// The command of a request.
+    pub fn command(&self, index: usize) -> &'static Command {
+        self.requests[index].command
+    }
+
+    /// The words of a request, with the name.
+    pub fn words(&self, index: usize) -> Words<'_> {
+        let first = index.checked_sub(1).map_or(0, |before| self.requests[before].word_end);
+        let word = |number: usize| {
+            let start = number.checked_sub(1).map_or(0, |before| self.ends[before]);
+            &self.bytes[start..self.ends[number]]
+        };
+        (first..self.requests[index].word_end).map(word).collect()
+    }
+
+    /// Sets the reply of a request that does not run with the others: it has run already, or was refused.
+    pub fn set_reply(&mut self, index: usize, reply: Vec<u8>) {
+        self.requests[index].reply = Some(reply);
+    }
+
+    /// The reply of a request, if it was set.
+    pub fn reply(&self, index: usize) -> Option<&[u8]> {
+        self.requests[index].reply.as_deref()
+    }
+
+    /// Whether all of it can run as one: no command takes several steps.
+    pub fn is_joint(&self) -> bool {
+        self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
+    }
+
+    /// The keys that it uses or watches, perhaps with duplicates; with each, whether its value is needed.
+    pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
+        let open = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
+        let used = open.flat_map(|index| {
+            let (command, words) = (self.command(index), self.words(index));
+            let needs_value = command.needs_values(words.len());
+            command.keys_of(&words).into_iter().map(move |key| (key, needs_value))
+        });
+        used.chain(self.watches.iter().map(|watch| (&watch.key[..], false)))
+    }
+
+    /// The requests as a client would send them.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
+        (0..self.request_count()).for_each(|index| encode_command(&mut out, &self.words(index)));
+        out
+    }
+
+    /// Runs the transaction from where it has stopped. Its reply is in `progress`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] if it has to go on later: a record is on disk, or the turn has taken enough work.
+    pub(crate) fn resume<'s>(
+        &'s self,
+        bench: Bench<'s>,
+        progress: &mut Progress,
+    ) -> Result<(), Error> {
+        let bench = &mut bench.with_rights_of(self.rights.as_deref());
+        bench.may_pause = true;
+        let Progress { next, memo, out } = progress;
+        if self.is_multi && out.is_empty() {
+            for Watch { key, version } in &self.watches {
+                let key = bench.key(key);
+                if bench.of(key.token).version_of(key)? != *version {
+                    Reply::new(out, self.protocol).null_array();
+                    return Ok(());
+                }
+            }
+            out.reserve(16 * self.request_count());
+            Reply::new(out, self.protocol).array(self.request_count());
+        }
+        let first = *next;
+        bench.memo = std::mem::take(memo);
+        while *next < self.request_count() {
+            if *next > first && bench.must_pause() {
+                return Err(Error::Busy);
+            }
+            self.run_request(*next, bench, out).inspect_err(|_| *memo = bench.take_memo())?;
+            *next += 1;
+        }
+        Ok(())
+    }
+
+    /// Runs all requests on copies of their records, without a pause. Returns the replies, and the writes for the caller
+    /// to make.
+    pub fn run_on_copies(
+        &self,
+        shard: &mut Shard,
+        copies: Vec<Found>,
+    ) -> Result<(Vec<u8>, Vec<Written>), Error> {
+        let (mut overlay, mut out) = (Block::of(copies), Vec::new());
+        shard.with_block(&mut overlay, |shard| {
+            let bench = &mut Bench::shard(shard).with_rights_of(self.rights.as_deref());
+            (0..self.request_count()).try_for_each(|index| self.run_request(index, bench, &mut out))
+        })?;
+        Ok((out, overlay.into_written()))
+    }
+
+    fn run_request(
+        &self,
+        index: usize,
+        bench: &mut Bench<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        if let Some(reply) = self.reply(index) {
+            out.extend_from_slice(reply);
+            return Ok(());
+        }
+        let command = self.command(index);
+        let begun_at = (!command.has(Flag::Fast)).then(|| bench.effort().clock().monotonic());
+        let result = run_request(command, &self.words(index), bench, self.protocol, out);
+        match begun_at {
+            Some(begun_at) => bench.effort().add_since(begun_at),
+            None => bench.effort().add_time(PART_TIME),
+        }
+        result
+    }
+}
