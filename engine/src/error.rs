@@ -104,3 +104,8 @@ pub enum OpenError {
         reason: String,
     },
 }
+
+/// An option has a value that cannot be used.
+pub(crate) fn wrong(option: &'static str, problem: &str) -> OpenError {
+    OpenError::Option { option, problem: problem.to_owned() }
+}

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::replication::{Level, Level as Consistency};
 use gridkv_cluster::{ShardRange, Token, Version, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
@@ -23,10 +23,10 @@ use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::node::Node;
+use crate::patience;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
-use crate::{Consistency, patience};
 
 /// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
 ///

@@ -92,6 +92,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use gridkv_net::transport::Transport;
+use gridkv_storage::{Backend, Registry};
+
+use crate::admin::Admin;
+use crate::node::start::Threads;
+
 /// The executor of the cores, in the version that they use, for tasks that run there ([`Local`]).
 pub use glommio;
 pub use gridkv_cluster::replication::Level as Consistency;
@@ -108,7 +114,6 @@ pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
 pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, Stats};
 
-use crate::admin::Admin;
 pub use crate::batch::{Batch, BatchResult};
 pub use crate::blocking::Blocking;
 pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
@@ -124,7 +129,6 @@ pub use crate::handle::Handle;
 pub use crate::health::{ClusterMember, Health, Verdict};
 pub use crate::local::{Local, Spawned};
 pub use crate::local_core::LocalCore;
-use crate::node::Threads;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
@@ -134,8 +138,6 @@ pub use gridkv_core::shard::{
     Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
 };
 pub use gridkv_core::walk::Cursor;
-use gridkv_net::transport::Transport;
-use gridkv_storage::{Backend, Registry};
 
 /// An open store with its cores' threads. One process may open any number of them.
 ///

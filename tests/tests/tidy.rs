@@ -2,6 +2,8 @@
 //!
 //! The numbers below are ratchets: they may become smaller.
 
+#[path = "tidy/circles.rs"]
+mod circles;
 #[path = "tidy/guarantees.rs"]
 mod guarantees;
 #[path = "tidy/links.rs"]
@@ -26,7 +28,7 @@ const LONG_FUNCTIONS: [&str; 0] = [];
 /// waits for a time, and the re-export for tasks of the service.
 const EXECUTOR_PLACES: [&str; 4] = [
     "engine/src/runtime/",
-    "engine/src/node.rs",
+    "engine/src/node/start.rs",
     "engine/src/server/commands/node.rs",
     "engine/src/lib.rs",
 ];
@@ -54,7 +56,7 @@ const FILE_PLACES: [&str; 13] = [
     "engine/src/listen.rs",
     "engine/src/main.rs",
     "engine/src/metrics.rs",
-    "engine/src/node.rs",
+    "engine/src/node/start.rs",
     "engine/src/server/users/",
 ];
 

@@ -6,11 +6,11 @@
 //!                              ^                                v
 //!                              +--- epoch, addresses ---- Agreement <--- requests, answers, wishes
 //!                              |                                |
-//!                              +------------> State <-----------+
+//!                              +------------> ClusterState <-----------+
 //! ```
 //!
 //! Each machine is drained before the other goes on. The topology, the members that answer and the standing
-//! of this node leave as one [`State`] whenever one of them has changed; before a [`Output::Survey`] the
+//! of this node leave as one [`ClusterState`] whenever one of them has changed; before a [`Output::Survey`] the
 //! state says that the node takes no writes. Nodes and the simulator drive the same machine.
 //!
 //! Where nodes prove who they are, each input from another node says who that is. A message in the name
@@ -156,7 +156,7 @@ pub enum Output {
     /// Answer with [`Input::Surveyed`], once no core takes writes any more.
     Survey(Via),
     /// The state from here on.
-    State(State),
+    State(ClusterState),
     /// A topology was installed; the state that follows contains it.
     Installed(Arc<Topology>),
     /// The installed topology names another store of this node: the old data is lost.
@@ -177,7 +177,7 @@ pub enum Output {
 
 /// The state of the cluster as this node knows it.
 #[derive(Clone, Debug)]
-pub struct State {
+pub struct ClusterState {
     /// The latest topology installed here, with the present addresses of its members.
     pub topology: Arc<Topology>,
     /// Replicas of each slot, computed from that topology, with the same epoch.
@@ -204,9 +204,9 @@ pub struct Member {
     agreed: Option<Arc<Topology>>,
     whereabouts: Whereabouts,
     /// The last state created; its output may still wait for the disk.
-    state: Option<State>,
+    state: Option<ClusterState>,
     /// The last state polled by the driver.
-    told: Option<State>,
+    told: Option<ClusterState>,
     /// News from the agreement for the failure detection.
     new_epoch: Option<u64>,
     new_members: Option<Vec<SocketAddr>>,
@@ -410,7 +410,7 @@ impl Member {
     /// The state that is on disk: a machine whose member is missing here may be thrown away. `None`
     /// before there is a topology.
     #[must_use]
-    pub const fn state(&self) -> Option<&State> {
+    pub const fn state(&self) -> Option<&ClusterState> {
         self.told.as_ref()
     }
 
@@ -640,7 +640,7 @@ impl Member {
         let alive = topology.members.iter().filter(|member| is_alive(member.id()));
         let suspected = alive.clone().filter(|member| is_suspected(member.id()));
         let standing = self.standing(&topology);
-        let state = State {
+        let state = ClusterState {
             own: topology.member(self.agreement.own().member.id()).map(topology::Member::node),
             suspected: suspected.map(topology::Member::node).collect(),
             alive: alive.map(topology::Member::node).collect(),

@@ -210,7 +210,7 @@ impl Net {
         net
     }
 
-    fn state(&self, number: u16) -> &State {
+    fn state(&self, number: u16) -> &ClusterState {
         self.nodes[&address(number)].member.state().expect("there is a topology")
     }
 }

@@ -65,7 +65,7 @@ pub struct Member {
     pub key: [u8; 32],
     /// Name for people.
     pub name: String,
-    /// Address at which other nodes reach it, or did when this was decided: see [`State`](crate::member::State).
+    /// Address at which other nodes reach it, or did when this was decided: see [`ClusterState`](crate::member::ClusterState).
     pub address: SocketAddr,
     /// Address at which clients reach it, as it announces; `None` for a member without clients.
     pub clients: Option<Endpoint>,
@@ -125,7 +125,7 @@ pub struct Topology {
     pub gone: Vec<u16>,
     /// The replicas of all slots, in order.
     pub slots: Vec<Run>,
-    /// State of the agreement on deletions that can be forgotten.
+    /// ClusterState of the agreement on deletions that can be forgotten.
     pub collection: Box<Collection>,
     /// Numbers of the members that lost the store with which they had acknowledged writes, until
     /// they have caught up, in order.

@@ -24,28 +24,14 @@ use gridkv_net::transport::{First, read_preamble};
 use super::control::{Control, Desk, LISTENER, TURN_COUNT_MAX};
 use super::link::{Link, State};
 use super::links::{Links, close, random};
+use super::peers::rules;
 use crate::runtime::mailbox::Message;
-use crate::strangers::{Origin, Rules, Strangers};
+use crate::strangers::{Origin, Strangers};
 
-/// Most strangers of each step, and most of one address.
-const STRANGER_COUNT_MAX: usize = 256;
-const COUNT_PER_ADDRESS: usize = 128;
-/// Time for the first bytes when places are rare. A peer sends them with the end of its connect.
-const SILENCE_MAX: Duration = Duration::from_millis(300);
 /// Shortest interval between log messages about errors of strangers.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 /// Pause before a preamble of which a part has arrived is read again.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-
-/// The bounds for peers that may take `patience` for a step.
-pub(super) const fn rules(patience: Duration) -> Rules {
-    Rules {
-        count_max: STRANGER_COUNT_MAX,
-        count_per_address: COUNT_PER_ADDRESS,
-        silence_max: SILENCE_MAX,
-        patience,
-    }
-}
 
 /// A peer that has connected, but has not said yet which shard it wants.
 struct Arrival {

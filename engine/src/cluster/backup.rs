@@ -36,7 +36,7 @@ impl Handle {
                 "this node is in no cluster: `gridkv snapshot` without --cluster".to_owned()
             );
         }
-        let failed = |error: crate::Error| error.to_string();
+        let failed = |error: gridkv_core::error::Error| error.to_string();
         let told = block_on(self.told()).map_err(failed)?;
         let members = &told.topology.members;
         if let Some(away) = members.iter().find(|it| !told.alive.contains(&it.node())) {

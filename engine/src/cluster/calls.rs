@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::replication::Standing;
 use gridkv_cluster::topology::Change;
@@ -19,9 +20,9 @@ use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
 use gridkv_storage::KeyRange;
 
+use super::backup;
 use super::control::{CONTROL_CORE, Control, Desk};
 use super::link::Target;
-use super::{Told, backup};
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;
@@ -68,7 +69,7 @@ impl Handle {
     }
 
     /// The state of the cluster, as the control core knows it.
-    pub(crate) async fn told(&self) -> Result<Told, Error> {
+    pub(crate) async fn told(&self) -> Result<ClusterState, Error> {
         let told = self.on_core(CONTROL_CORE, |core| {
             core.world.core.machine.as_ref().and_then(|machine| machine.state().cloned())
         });

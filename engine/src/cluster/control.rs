@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
-use gridkv_cluster::member::{Input, Member, Output, State};
+use gridkv_cluster::member::{ClusterState, Input, Member, Output};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Survey, Tag, Via};
 use gridkv_cluster::topology::collection::Settled;
@@ -75,7 +75,7 @@ pub(crate) struct Control {
     /// Cores that do not have the latest state yet.
     untold: BTreeSet<usize>,
     /// The latest state for all cores.
-    told: Option<Box<State>>,
+    told: Option<Box<ClusterState>>,
     /// Since when copies are moving to other members, and the number of their slots at that time.
     pub(super) moving_since: Option<(Instant, u16)>,
     /// Bytes that comparisons had fetched when slots began to move.
@@ -178,7 +178,7 @@ impl Control {
         let Some(told) = &self.told else { return };
         let node = desk.node;
         self.untold.retain(|core| {
-            let message = Message::Told(told.clone());
+            let message = Message::ClusterState(told.clone());
             let is_full = |error| matches!(error, TrySendError::Full(_));
             node.ports[*core].try_post(message).is_err_and(is_full)
         });
@@ -288,7 +288,7 @@ impl Control {
     }
 
     /// Takes in the state that all cores are to know.
-    fn on_state(&mut self, node: &Node, state: State) {
+    fn on_state(&mut self, node: &Node, state: ClusterState) {
         if let Some(cluster) = &node.cluster {
             let is_accompanied = state.alive.iter().any(|it| Some(*it) != state.own);
             cluster.set_accompanied(is_accompanied);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::Quorums;
 use gridkv_cluster::token::SLOT_COUNT;
@@ -47,7 +48,7 @@ pub(crate) struct Leaders {
 }
 
 impl Leaders {
-    pub(super) fn new(told: &super::Told, heard: BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(told: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
         let (topology, placement) = (Arc::clone(&told.topology), Arc::clone(&told.placement));
         let copies_min = topology.copies_min();
         Self { topology, placement, own: told.own, copies_min, heard }
@@ -322,7 +323,6 @@ mod tests {
     use gridkv_cluster::topology::{Change, Member};
     use gridkv_cluster::wire::VERSION;
 
-    use super::super::Told;
     use super::*;
 
     fn member(number: u16) -> Member {
@@ -355,7 +355,7 @@ mod tests {
             let change = Change::Join(newcomer(number));
             topology = topology.after(&change).expect("it can join").expect("it is new");
         }
-        let told = Told {
+        let told = ClusterState {
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
             own: Some(NodeId(own)),

@@ -20,6 +20,7 @@ use std::time::Duration;
 use gridkv_cluster::identity::{
     Handshake, Hello, Local, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
 };
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::topology::Epoch;
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
@@ -30,11 +31,8 @@ use gridkv_core::replication::Place;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
-use super::Told;
-use super::arrivals::rules;
 use super::link::{Link, State, Target, WAITING_BYTES_MAX};
-use super::peers::Traffic;
-use super::status::Figures;
+use super::peers::{Figures, Traffic, rules};
 use super::transport::Carrier;
 use super::troubles::Troubles;
 use crate::strangers::Strangers;
@@ -134,7 +132,7 @@ impl Links {
 
     /// Applies a change of the members, and closes links to those that are gone. `own` are the
     /// first and the last token of this core.
-    pub(super) fn set_topology(&mut self, told: &Told, own: Option<(Token, Token)>) {
+    pub(super) fn set_topology(&mut self, told: &ClusterState, own: Option<(Token, Token)>) {
         self.hello.epoch = told.topology.epoch;
         self.hello.cluster_id = told.topology.cluster;
         let members = &told.topology.members;

@@ -64,9 +64,6 @@ const OP_COUNT_MAX: usize = 64 << 10;
 /// Largest number of bytes of keys and values in them.
 const OP_BYTES_MAX: usize = 256 << 20;
 
-/// The state of the cluster, as the control core sends it to all cores.
-pub(crate) type Told = gridkv_cluster::member::State;
-
 /// One core's connections to the cluster.
 pub(crate) struct Cluster {
     pub(crate) links: Links,

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::time::Duration;
 
-use gridkv_cluster::NodeId;
+use gridkv_cluster::replication::Stats;
+use gridkv_cluster::{NodeId, anti_entropy, swim};
 use gridkv_net::ring::DataRing;
 use serde::Serialize;
 
 use super::links::Links;
+use crate::strangers::Rules;
 
 /// Counters of links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -71,5 +73,41 @@ impl Links {
             };
         }
         all
+    }
+}
+
+/// Counters, summed over all cores.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Figures {
+    pub(crate) replication: Stats,
+    pub(crate) op_count: u64,
+    pub(crate) promise_count: u64,
+    pub(crate) lost_count: u64,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    pub(crate) frames_in: u64,
+    pub(crate) frames_out: u64,
+    pub(crate) refused: u64,
+    /// Connections that had to go before they had proven anything.
+    pub(crate) turned_away: u64,
+    pub(crate) swim: swim::Stats,
+    pub(crate) handed_over: u64,
+    pub(crate) local_health: u32,
+    pub(crate) datagrams_refused: u64,
+    pub(crate) comparisons: anti_entropy::Stats,
+}
+
+/// Most strangers of each step, and most of one address.
+const STRANGER_COUNT_MAX: usize = 256;
+const COUNT_PER_ADDRESS: usize = 128;
+/// Time for the first bytes when places are rare. A peer sends them with the end of its connect.
+const SILENCE_MAX: Duration = Duration::from_millis(300);
+/// The bounds for peers that may take `patience` for a step.
+pub(super) const fn rules(patience: Duration) -> Rules {
+    Rules {
+        count_max: STRANGER_COUNT_MAX,
+        count_per_address: COUNT_PER_ADDRESS,
+        silence_max: SILENCE_MAX,
+        patience,
     }
 }

@@ -27,7 +27,7 @@ use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
 use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
 use crate::config::{ClusterConfig, Config};
-use crate::error::OpenError;
+use crate::error::{OpenError, wrong};
 
 #[cfg(feature = "otlp")]
 use crate::otlp::Collector;
@@ -504,8 +504,4 @@ fn member(
 fn number(bytes: &[u8; 32]) -> u64 {
     let (first, _) = bytes.split_first_chunk::<8>().expect("there are 32");
     u64::from_le_bytes(*first)
-}
-
-pub(super) fn wrong(option: &'static str, problem: &str) -> OpenError {
-    OpenError::Option { option, problem: problem.to_owned() }
 }

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::anti_entropy::{self, Compared};
+use gridkv_cluster::anti_entropy::Compared;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
-use gridkv_cluster::replication::{Standing, Stats};
+use gridkv_cluster::replication::Standing;
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
-use super::Told;
 use super::control::CONTROL_CORE;
 use super::face::Leaders;
-use super::peers::{PeerFigures, Traffic};
+use super::peers::{Figures, PeerFigures, Traffic};
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 
@@ -134,27 +134,6 @@ pub(crate) struct Status {
     pub(crate) leaders: Option<Leaders>,
 }
 
-/// Counters, summed over all cores.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
-    pub(crate) replication: Stats,
-    pub(crate) op_count: u64,
-    pub(crate) promise_count: u64,
-    pub(crate) lost_count: u64,
-    pub(crate) bytes_in: u64,
-    pub(crate) bytes_out: u64,
-    pub(crate) frames_in: u64,
-    pub(crate) frames_out: u64,
-    pub(crate) refused: u64,
-    /// Connections that had to go before they had proven anything.
-    pub(crate) turned_away: u64,
-    pub(crate) swim: swim::Stats,
-    pub(crate) handed_over: u64,
-    pub(crate) local_health: u32,
-    pub(crate) datagrams_refused: u64,
-    pub(crate) comparisons: anti_entropy::Stats,
-}
-
 /// The status of one core.
 struct CoreStatus {
     shards: Vec<ShardStatus>,
@@ -169,7 +148,7 @@ struct CoreStatus {
 
 /// The status of the control core.
 struct ControlStatus {
-    told: Option<Told>,
+    told: Option<ClusterState>,
     leaders: Option<Leaders>,
     refused: Option<String>,
     is_listening: bool,
@@ -307,7 +286,7 @@ impl Status {
 
 impl Status {
     /// The comparisons of all cores, by member.
-    fn compared_with(&self, cores: &[CoreStatus], told: &Told) -> Vec<ComparedStatus> {
+    fn compared_with(&self, cores: &[CoreStatus], told: &ClusterState) -> Vec<ComparedStatus> {
         let others = told.topology.members.iter().filter(|it| Some(it.node()) != told.own);
         let of_member = |member: &Member| {
             let of_core = |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
@@ -336,7 +315,7 @@ impl Status {
 }
 
 /// What the links of all cores carry, by member.
-fn peers_of(cores: &[CoreStatus], told: &Told) -> Vec<PeerStatus> {
+fn peers_of(cores: &[CoreStatus], told: &ClusterState) -> Vec<PeerStatus> {
     let mut all = BTreeMap::<NodeId, PeerFigures>::new();
     for (node, figures) in cores.iter().flat_map(|core| &core.peers) {
         *all.entry(*node).or_default() += *figures;

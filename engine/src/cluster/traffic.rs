@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
 use gridkv_cluster::wire::preamble::{self, Preamble};
@@ -11,7 +12,6 @@ use gridkv_cluster::{Instant, Now, TokenKey, WallTime};
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing, Received};
 
-use super::Told;
 use super::control::CONTROL_CORE;
 use super::links::{Change, Links};
 use super::start::ClusterNode;
@@ -231,7 +231,7 @@ impl Runtime {
     }
 
     /// Handles a new state of the cluster from the control core.
-    pub(crate) fn on_told(&mut self, told: Told) {
+    pub(crate) fn on_told(&mut self, told: ClusterState) {
         if !self.world.is_replicated() {
             return;
         }

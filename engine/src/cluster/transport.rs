@@ -12,9 +12,8 @@ use gridkv_net::transport::{
 };
 
 use super::link::Link;
-use super::start::wrong;
 use crate::config::{ClusterConfig, ClusterSecurity};
-use crate::error::OpenError;
+use crate::error::{OpenError, wrong};
 use crate::listen::{failure, once_free};
 use crate::tls::Nodes;
 

@@ -20,9 +20,9 @@ use gridkv_cluster::model::MemberId;
 
 use super::control::{Control, Desk};
 use super::identity_files;
-use super::start::{ClusterNode, wrong};
+use super::start::ClusterNode;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
-use crate::error::OpenError;
+use crate::error::{OpenError, wrong};
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;

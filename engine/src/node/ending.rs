@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::TrySendError;
 
-use super::{LOOK, Threads};
+use super::start::{LOOK, Threads};
 use crate::cluster::control;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::{Message, Port};

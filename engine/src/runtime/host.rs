@@ -22,7 +22,8 @@ use rustix::event::epoll;
 
 use super::pump::Alarms;
 use super::tasks::Tenant;
-use crate::node::{Node, Seat, leave, note_end};
+use crate::node::Node;
+use crate::node::start::{Seat, leave, note_end};
 use crate::patience;
 
 /// How the thread wants the core to run.

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
+use gridkv_cluster::member::ClusterState;
 use gridkv_core::error::Error;
 use gridkv_core::forward::Mail;
 use gridkv_core::job::Job;
 use gridkv_net::ring::Doorbell;
 
 use super::Runtime;
-use crate::cluster::Told;
 use crate::config::ClientAddress;
 
 /// Largest number of messages in a mailbox. A message between cores is a whole batch.
@@ -41,7 +41,7 @@ pub(crate) enum Message {
     /// Take over this connection of a peer, which asked for this shard.
     AdoptPeer(OwnedFd, SocketAddr, u16),
     /// The new state of the cluster.
-    Told(Box<Told>),
+    ClusterState(Box<ClusterState>),
     /// That core has stopped, and will not answer its requests.
     CoreStopped(usize),
     /// Stop: close the clients once their answers are out, then leave the loop.

@@ -23,6 +23,7 @@
 //!   shards fail with an error that says so, and the other cores go on.
 
 pub(crate) mod clock;
+pub(crate) mod counters;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
 mod error_counts;
@@ -53,7 +54,7 @@ use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
 use self::clock::wall_time;
-use self::error_counts::ErrorCounts;
+use self::counters::Counters;
 use self::hot_keys::HotKeys;
 use self::latencies::{Begun, Latencies};
 use self::rates::{PerSecond, Rates};
@@ -61,7 +62,7 @@ use self::redaction::shown_words;
 use self::slowlog::{LogKind, Slowlog};
 use self::tasks::{Tasks, Tenant};
 use self::turns::{Longest, Turns};
-use self::waits::{Queues, Waits};
+use self::waits::Queues;
 use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
 use crate::node::Node;
@@ -233,50 +234,6 @@ impl World {
             return 0;
         }
         count.saturating_mul(self.node.longest_value.load(Ordering::Relaxed))
-    }
-}
-
-/// The counters of a core, for `INFO` and the metrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counters {
-    pub(crate) connections_received: u64,
-    pub(crate) connections_rejected: u64,
-    pub(crate) commands: u64,
-    pub(crate) errors: ErrorCounts,
-    pub(crate) forwarded: u64,
-    pub(crate) input_bytes: u64,
-    pub(crate) output_bytes: u64,
-    pub(crate) protocol_errors: u64,
-    /// Blocks of several keys that did not run atomically.
-    pub(crate) unisolated: u64,
-    pub(crate) output_disconnects: u64,
-    /// Clients that were closed before they had logged in.
-    pub(crate) stranger_disconnects: u64,
-    pub(crate) turns: u64,
-    pub(crate) sleeps: u64,
-    /// Time of turns with work to do, in nanoseconds.
-    pub(crate) busy_nanos: u64,
-    /// Time that requests have waited.
-    pub(crate) waits: Waits,
-}
-
-impl Counters {
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.connections_received += other.connections_received;
-        self.connections_rejected += other.connections_rejected;
-        self.commands += other.commands;
-        self.errors.add(&other.errors);
-        self.forwarded += other.forwarded;
-        self.input_bytes += other.input_bytes;
-        self.output_bytes += other.output_bytes;
-        self.protocol_errors += other.protocol_errors;
-        self.unisolated += other.unisolated;
-        self.output_disconnects += other.output_disconnects;
-        self.stranger_disconnects += other.stranger_disconnects;
-        self.turns += other.turns;
-        self.sleeps += other.sleeps;
-        self.busy_nanos += other.busy_nanos;
-        self.waits.add(&other.waits);
     }
 }
 

@@ -413,7 +413,7 @@ impl Pump<'_> {
             Message::AdoptPeer(socket, address, target) => {
                 self.core.adopt_peer(socket, address, target);
             }
-            Message::Told(told) => self.core.on_told(*told),
+            Message::ClusterState(told) => self.core.on_told(*told),
             Message::CoreStopped(core) => {
                 world.core.on_stopped(core);
                 // Its share of new clients is left to the others.

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::Counters;
+use super::counters::Counters;
 
 /// Number of samples that are kept, taken a tick apart.
 const SAMPLE_COUNT: usize = 16;

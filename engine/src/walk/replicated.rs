@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::topology::placement::Placement;
@@ -14,7 +15,6 @@ use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
 
-use crate::cluster::Told;
 use crate::cluster::face::Leaders;
 use crate::handle::Handle;
 
@@ -201,7 +201,7 @@ fn run_end(placement: &Placement, from: Token, leaders: Option<&Leaders>) -> Tok
 /// The replicas that answer, this node first, and the number of them that a read asks.
 fn read_replicas(
     handle: &Handle,
-    told: &Told,
+    told: &ClusterState,
     token: Token,
 ) -> Result<(Vec<NodeId>, usize), Error> {
     let quorums = handle.node().config.cluster.quorums();

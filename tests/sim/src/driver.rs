@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
-use gridkv_cluster::member::State;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, Standing};
 use gridkv_cluster::topology::agreement::Survey;
 use gridkv_cluster::topology::collection::Settled;
@@ -233,7 +233,7 @@ impl Core {
 
     /// The latest state of the cluster.
     #[must_use]
-    pub(crate) fn state(&self) -> Option<&State> {
+    pub(crate) fn state(&self) -> Option<&ClusterState> {
         self.machine().state()
     }
 
@@ -400,7 +400,7 @@ impl Core {
     }
 
     /// Sets the state of the cluster.
-    pub(crate) fn on_state(&mut self, now: Now, state: State) {
+    pub(crate) fn on_state(&mut self, now: Now, state: ClusterState) {
         self.tell(|it, shards| it.on_state(now, shards, state));
         self.drain();
     }

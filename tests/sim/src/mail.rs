@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::Instant;
-use gridkv_cluster::member::State;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::agreement::{Survey, Via};
 use gridkv_cluster::topology::collection::Settled;
@@ -25,7 +25,7 @@ pub struct Options {
 pub(super) enum Item {
     Mail(Mail),
     /// The present state of the cluster.
-    State(Box<State>),
+    State(Box<ClusterState>),
     /// Take no more writes, and report whether there is data, for the survey with this number.
     Survey(usize),
     /// All cores have answered a survey; for the core that speaks for the node.

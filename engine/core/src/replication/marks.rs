@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gridkv_cluster::member::State;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Archive, Standing};
 use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
@@ -116,7 +116,13 @@ impl Marks {
     }
 
     /// Called when the state of the cluster has changed. Peers are asked for `patience` at most.
-    pub(super) fn begin(&mut self, now: Now, shards: &Shards, state: &State, patience: Duration) {
+    pub(super) fn begin(
+        &mut self,
+        now: Now,
+        shards: &Shards,
+        state: &ClusterState,
+        patience: Duration,
+    ) {
         if self.own.is_empty() {
             let own = |shard: &Shard| {
                 let (durable, position) = (shard.resume_after(), shard.appended());
@@ -281,7 +287,7 @@ impl Machine {
 
 /// Sends a peer's core a mark of a shard of this node's, or asks for it.
 fn ask(
-    state: &State,
+    state: &ClusterState,
     node: NodeId,
     kind: AskKind,
     (shard, store, version): (u16, u64, Version),

@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
-use gridkv_cluster::member::State;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{
     self, Archive, Config, Context, Coordinator, OpId, Quorums, Standing, View,
 };
@@ -155,7 +155,7 @@ pub struct Machine {
     /// The numbers of replicas that `quorum` asks for writes and reads, where they are not a
     /// majority.
     quorums: Quorums,
-    state: Option<State>,
+    state: Option<ClusterState>,
     anti_entropy: AntiEntropy,
     /// Peers whose links are down, so that messages to them would not arrive.
     failing: BTreeSet<NodeId>,
@@ -240,7 +240,7 @@ impl Machine {
     }
 
     /// The latest state of the cluster.
-    pub fn state(&self) -> Option<&State> {
+    pub fn state(&self) -> Option<&ClusterState> {
         self.state.as_ref()
     }
 
@@ -375,7 +375,7 @@ impl Machine {
     }
 
     /// Sets the state of the cluster.
-    pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: State) {
+    pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
         let (cleared, collected) =
             (state.topology.cleared(), state.topology.collection.collected());
@@ -694,7 +694,7 @@ impl Machine {
 }
 
 /// The shard of a node for a token; `None` if the node is no member.
-fn place(state: &State, node: NodeId, token: Token) -> Option<Place> {
+fn place(state: &ClusterState, node: NodeId, token: Token) -> Option<Place> {
     let member = state.topology.by_node(node)?;
     let shard = ShardRange::owner(token, member.shard_count).0;
     Some(Place { node, address: member.address, shard })

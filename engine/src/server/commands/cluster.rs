@@ -11,14 +11,14 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::strings::len_integer;
-use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::commands::{integer, is_word};
 use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
 use gridkv_core::shards::Shards;
 
 use super::node::Task;
 use super::scope::Scope;
-use super::{SessionCall, TaskCall};
+use super::{SessionCall, TaskCall, parse_level};
 use crate::cluster::face::{Face, Node};
 use crate::cluster::status::Status;
 use crate::handle::Handle;
@@ -309,20 +309,6 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
     call.client.level = parse_level(word)?;
     call.reply.ok();
     Ok(())
-}
-
-/// Parses the number of replicas that a command waits for.
-pub(crate) fn parse_level(word: &[u8]) -> Result<Level, Failure> {
-    let count = || text(word).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
-    Ok(match word {
-        _ if is_word(word, "one") => Level::One,
-        _ if is_word(word, "quorum") => Level::Quorum,
-        _ if is_word(word, "all") => Level::All,
-        _ if is_word(word, "linearizable") => Level::Linearizable,
-        _ => Level::Count(count().ok_or_else(|| {
-            Failure::text("ERR one, quorum, all, linearizable or a number of replicas is needed")
-        })?),
-    })
 }
 
 /// The number of other nodes that have each write of a connection when it is answered.

@@ -3,7 +3,7 @@
 use gridkv_core::acl::rules::categories;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_use::KeySeries;
-use gridkv_core::commands::table::{ALL, find};
+use gridkv_core::commands::table::{ALL, command_of, find};
 use gridkv_core::commands::{Command, Flag, Keys, Run, is_word, text};
 use gridkv_core::glob;
 use gridkv_core::resp::Reply;
@@ -53,8 +53,7 @@ fn named(name: &[u8]) -> Option<&'static Command> {
 /// `COMMAND` without a subcommand.
 pub(crate) fn command(call: &mut SessionCall<'_, '_>) -> Result {
     if call.arguments.len() > 1 {
-        let command = find(call.arguments[0]).expect("it was found to get here");
-        return container(call, command);
+        return container(call);
     }
     call.reply.array(top_level().count());
     for command in top_level() {
@@ -319,7 +318,9 @@ fn keys_of<'w>(
 }
 
 /// `CLIENT HELP` and the like, and the error for an unknown subcommand.
-pub(crate) fn container(call: &mut SessionCall<'_, '_>, command: &Command) -> Result {
+pub(crate) fn container(call: &mut SessionCall<'_, '_>) -> Result {
+    let command =
+        command_of(call.arguments[0], || None).expect("a container was found by its name");
     let name = command.name.to_ascii_uppercase();
     let asked = call.arguments[1];
     if !is_word(asked, "HELP") {

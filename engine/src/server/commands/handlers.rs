@@ -1,6 +1,6 @@
 //! The functions of the commands that need a connection, a task or the node, by the names in the table of commands.
 
-use gridkv_core::commands::table;
+use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
 use super::{
@@ -134,24 +134,27 @@ const BY_NAME: &[(&str, Handler)] = &[
 /// The handlers by the places of their commands in the table.
 pub(crate) fn by_place() -> Vec<Option<Handler>> {
     let find = |name| BY_NAME.iter().find(|(its, _)| *its == name).map(|(_, handler)| *handler);
-    table::all().iter().map(|command| find(command.name)).collect()
+    let of = |command: &Command| match command.run {
+        Run::Container => Some(Session(docs::container)),
+        _ => find(command.name),
+    };
+    table::all().iter().map(of).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gridkv_core::commands::Run;
 
     #[test]
     fn handlers_match_the_table() {
         for (command, handler) in table::all().iter().zip(by_place()) {
             let is_right = match command.run {
-                Run::Session => matches!(handler, Some(Session(_))),
+                Run::Container | Run::Session => matches!(handler, Some(Session(_))),
                 Run::Task | Run::Joint(_) => matches!(handler, Some(Handler::Task(..))),
                 _ => handler.is_none(),
             };
             assert!(is_right, "{command:?}");
         }
-        assert_eq!(by_place().iter().flatten().count(), BY_NAME.len());
+        assert!(BY_NAME.iter().all(|(name, _)| table::all().iter().any(|it| it.name == *name)));
     }
 }

@@ -22,7 +22,9 @@ use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use gridkv_cluster::replication::Level;
 use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{is_word, text};
 use gridkv_core::reply_to::Waiter;
 use gridkv_core::resp::{Protocol, Reply};
 
@@ -90,4 +92,18 @@ impl TaskCall {
         pieces.push(reply);
         pieces
     }
+}
+
+/// Parses the number of replicas that a command waits for.
+pub(crate) fn parse_level(word: &[u8]) -> Result<Level, Failure> {
+    let count = || text(word).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
+    Ok(match word {
+        _ if is_word(word, "one") => Level::One,
+        _ if is_word(word, "quorum") => Level::Quorum,
+        _ if is_word(word, "all") => Level::All,
+        _ if is_word(word, "linearizable") => Level::Linearizable,
+        _ => Level::Count(count().ok_or_else(|| {
+            Failure::text("ERR one, quorum, all, linearizable or a number of replicas is needed")
+        })?),
+    })
 }

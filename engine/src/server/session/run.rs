@@ -18,7 +18,7 @@ use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
 use crate::handle::Handle;
 use crate::runtime::World;
 use crate::runtime::tasks::{Urgency, pause};
-use crate::server::commands::{Handler, SessionCall, TaskCall, docs};
+use crate::server::commands::{Handler, SessionCall, TaskCall};
 
 /// Requests of at least this many bytes are timed on their own, whatever their command.
 const TIMED_REQUEST_BYTES: usize = 64 << 10;
@@ -74,12 +74,11 @@ impl Session {
     pub(super) fn run(&mut self, world: &mut World, about: About, arguments: &[&[u8]]) {
         let command = about.command;
         match command.run {
-            Run::Container => {
-                self.run_session(world, arguments, |call| docs::container(call, command));
-            }
             Run::Key(_) => self.run_key(world, about, arguments),
             Run::Each(each) => self.run_each(world, command, each, arguments),
-            Run::Session | Run::Task => self.run_handler(world, command, arguments),
+            Run::Container | Run::Session | Run::Task => {
+                self.run_handler(world, command, arguments)
+            }
             Run::Exec => self.exec(world),
             Run::With => self.run_with(world, arguments),
             Run::Subscribe { begins: true, are_patterns } => {

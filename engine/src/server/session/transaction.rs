@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 
 use super::Session;
 use crate::runtime::World;
-use crate::server::commands::cluster::parse_level;
+use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{is_run_within, may_be_queued};
 
 /// Requests of a block that runs in steps, each begun when the one before it is answered.

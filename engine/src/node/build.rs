@@ -1,0 +1,140 @@
+//! Builds what one core owns, on its own thread.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use gridkv_cluster::ShardRange;
+use gridkv_core::account::Unread;
+use gridkv_core::machine::{Core, Setup};
+use gridkv_core::shard::ShardOptions;
+use gridkv_net::ring::DataRing;
+use gridkv_storage::disk::IoPort;
+use gridkv_storage::{Options, Registry, Storage, Tombstones};
+
+use super::{Node, RING};
+use crate::cluster::start::ClusterNode;
+use crate::data::Data;
+use crate::error::OpenError;
+use crate::runtime::clock::SystemClock;
+use crate::runtime::counters::Counters;
+use crate::runtime::hot_keys::HotKeys;
+use crate::runtime::latencies::Latencies;
+use crate::runtime::rates::Rates;
+use crate::runtime::slowlog::Slowlog;
+use crate::runtime::tasks::Tasks;
+use crate::runtime::turns::Turns;
+use crate::runtime::waits::Queues;
+use crate::runtime::{Runtime, World};
+use crate::server::Server;
+use crate::server::session::ParsedRequests;
+
+/// Builds everything that a core owns, on its own thread.
+pub(super) fn build_core(
+    id: usize,
+    node: &Arc<Node>,
+    listeners: Vec<OwnedFd>,
+    registry: &Registry,
+    data: Option<&Data>,
+) -> Result<Runtime, OpenError> {
+    let mut ring = DataRing::new(&RING, Arc::clone(node.ports[id].bell()))?;
+    assert_eq!(listeners.len(), node.entrances.len(), "a listener's number is its entrance's");
+    listeners.into_iter().for_each(|listener| ring.listen(listener));
+    let io = IoPort::new();
+    let open = |index| open_store(index, node, registry, data, &io);
+    let core = core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
+    let unread = Unread::default();
+    let now = Instant::now();
+    let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
+    let world = World {
+        id,
+        node: Arc::clone(node),
+        core,
+        cluster: cluster.transpose()?.map(Box::new),
+        ready: Vec::new(),
+        link_events: Vec::new(),
+        kept: Default::default(),
+        unread: unread.clone(),
+        io,
+        settings: node.config.clone(),
+        paused: None,
+        feed: Default::default(),
+        counters: Counters::default(),
+        latencies: Latencies::new(now),
+        queues: Queues::new(now),
+        rates: Rates::new(now),
+        hot_keys: HotKeys::new(now),
+        slowlog: Slowlog::default(),
+        slow_at: None,
+        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
+        turns,
+        now,
+        batch: ParsedRequests::new(),
+    };
+    Ok(Runtime { world, server: Server::new(ring, unread) })
+}
+
+/// The state machine of a core with these stores.
+fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
+    let config = &node.config;
+    let shards = ShardOptions {
+        token_key: node.token_keys.current().clone(),
+        durability: config.durability,
+        value_bytes_max: config.max_value,
+        longest_value: Arc::clone(&node.longest_value),
+    };
+    let mut core = Core::new(Setup {
+        id,
+        layout: node.layout,
+        stores,
+        shards,
+        waiting_bytes_max: config.waiting_limit,
+        clock: Rc::new(SystemClock),
+        replication: node.cluster.as_ref().map(|_| ClusterNode::replication(&config.cluster)),
+    });
+    core.replicate(|machine, _| machine.set_trace_sample(config.cluster.trace_sample));
+    for shard in core.shards.iter_mut() {
+        node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
+        if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
+            shard.set_changes(followed.open(shard.index(), bytes));
+        }
+    }
+    core
+}
+
+fn open_store(
+    index: u16,
+    node: &Node,
+    registry: &Registry,
+    data: Option<&Data>,
+    io: &IoPort,
+) -> Result<Box<dyn Storage>, OpenError> {
+    let count = node.layout.shard_count;
+    let config = &node.config;
+    let token_key = node.token_keys.current().clone();
+    let options = Options {
+        range: ShardRange::new(index, count),
+        token_key,
+        disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
+        memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
+        eviction: config.eviction,
+        tombstones: if node.cluster.is_some() { Tombstones::Keep } else { Tombstones::Drop },
+        seed: node.started_wall.as_millis() ^ u64::from(index),
+    };
+    registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))
+}
+
+/// An error with its causes, in one line.
+pub(super) fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text.push_str(": ");
+        text.push_str(&cause.to_string());
+        source = cause.source();
+    }
+    text
+}
