@@ -37,7 +37,7 @@ use futures_lite::future::block_on;
 use gridkv_cluster::{Slot, Timestamp, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
-use gridkv_core::shards::Shards;
+use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
 use crate::data::Data;
@@ -297,14 +297,6 @@ struct Leader {
     begun_at: Instant,
 }
 
-/// The part of a snapshot that a core's shards add.
-struct Rolled {
-    /// Names of files, by shard; `None` when the stores keep none that can be linked.
-    files: Option<Vec<Vec<String>>>,
-    /// Records written so far.
-    record_count: u64,
-}
-
 impl Leader {
     fn lead(&self) -> Result<SnapshotInfo, SnapshotError> {
         let taken = self.take();
@@ -380,16 +372,11 @@ impl Leader {
         while wall_time() <= past && waited_from.elapsed() < limit {
             std::thread::sleep(Duration::from_micros(200));
         }
-        let pass = move |core: &mut Runtime| {
-            core.world.core.shards.iter_mut().for_each(|shard| shard.pass(cut));
-            if let Some(machine) = &mut core.world.core.machine {
-                machine.pass(cut);
-            }
-        };
+        let pass = move |core: &mut Runtime| core.world.core.pass(cut);
         block_on(self.handle.on_all_cores(pass))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
-            let rolled = block_on(roll(&self.handle, core))?;
+            let rolled = block_on(self.handle.again_on(core, roll_logs()))?;
             let kept = rolled.files.ok_or_else(|| not_on_disk(&self.handle))?;
             files.extend(kept);
             record_count += rolled.record_count;
@@ -412,23 +399,6 @@ impl Leader {
         };
         Ok((info, record_count))
     }
-}
-
-/// Rolls the logs of a core's shards. Returns when all earlier writes are durable.
-async fn roll(handle: &Handle, core: usize) -> Result<Rolled, Error> {
-    let mut rolled_count = 0;
-    // Run again when a log has no room to roll; logs that were rolled already are skipped.
-    let work = move |shards: &mut Shards| {
-        for shard in shards.iter_mut().skip(rolled_count) {
-            shard.roll()?;
-            rolled_count += 1;
-        }
-        let logs = shards.iter().filter_map(Shard::log_stats);
-        let record_count = logs.map(|log| log.record_count).sum();
-        let files = shards.iter_mut().map(Shard::settled_files).collect();
-        Ok(Rolled { files, record_count })
-    };
-    handle.again_on(core, work).await
 }
 
 /// The cores whose shards keep their files.

@@ -297,6 +297,31 @@ impl Shards {
     }
 }
 
+/// The logs of a core, ready for a snapshot.
+#[derive(Debug)]
+pub struct Rolled {
+    /// For each shard, the names of files that do not change any more; `None` when the stores have none.
+    pub files: Option<Vec<Vec<String>>>,
+    /// Records that were appended to the logs.
+    pub record_count: u64,
+}
+
+/// The work of a job that rolls a core's logs. The job ends when all earlier writes are durable.
+pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<Rolled, Error> + Send {
+    let mut rolled_count = 0;
+    // Run again when a log has no room to roll; logs that were rolled already are skipped.
+    move |shards: &mut Shards| {
+        for shard in shards.iter_mut().skip(rolled_count) {
+            shard.roll()?;
+            rolled_count += 1;
+        }
+        let logs = shards.iter().filter_map(Shard::log_stats);
+        let record_count = logs.map(|log| log.record_count).sum();
+        let files = shards.iter_mut().map(Shard::settled_files).collect();
+        Ok(Rolled { files, record_count })
+    }
+}
+
 /// Runs `work` for each item, also after one that has to wait: so all that is missing is read at the same time.
 ///
 /// # Errors

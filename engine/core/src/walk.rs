@@ -7,6 +7,9 @@ use std::str::FromStr;
 
 use gridkv_cluster::Token;
 
+use crate::error::Error;
+use crate::shards::Shards;
+
 /// A position in a walk over all keys (`Handle::scan`). Its text and number are the cursor of Redis'
 /// `SCAN`.
 ///
@@ -52,9 +55,73 @@ impl FromStr for Cursor {
     }
 }
 
+/// The keys of one step, and the position from which to go on; `None` at the end.
+pub type WalkStep<P> = (Vec<Vec<u8>>, Option<P>);
+
+/// One step over about `budget` slots of an index, on the core that owns `from`. The next one may be another core's.
+///
+/// # Errors
+///
+/// [`Error::Busy`] when keys have to be read from disk first.
+pub fn by_token(
+    shards: &mut Shards,
+    from: Token,
+    budget: usize,
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> Result<WalkStep<Token>, Error> {
+    let (shard, mut keys) = (shards.of(from), Vec::new());
+    let next = shard.walk(from, budget, &mut |entry| {
+        if is_wanted(entry.key) {
+            keys.push(entry.key.to_vec());
+        }
+    })?;
+    Ok((keys, next.or_else(|| shard.range().last().next())))
+}
+
+/// A step returns no more keys once it has this many bytes of them.
+const STEP_BYTES: usize = 1 << 20;
+
+/// Merges steps that all shards have made from the same key on, in the order of keys. The result ends where the first
+/// of them has stopped.
+#[must_use]
+pub fn merge(steps: Vec<WalkStep<Vec<u8>>>) -> WalkStep<Vec<u8>> {
+    let mut stopped = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
+    let mut all: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();
+    all.sort_unstable();
+    if let Some(stopped) = &stopped {
+        all.truncate(all.partition_point(|key| key < stopped));
+    }
+    let mut bytes = 0;
+    let has_enough = |key: &Vec<u8>| {
+        let has_enough = bytes >= STEP_BYTES;
+        bytes += key.len();
+        has_enough
+    };
+    if let Some(at) = all.iter().position(has_enough) {
+        stopped = Some(all.swap_remove(at));
+        all.truncate(at);
+    }
+    (all, stopped)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn merged_step_ends_at_the_earliest_stop() {
+        let step = |keys: &str, next: Option<u8>| {
+            (keys.bytes().map(|key| vec![key]).collect(), next.map(|key| vec![key]))
+        };
+        let steps = vec![step("ad", Some(b'g')), step("bc", Some(b'e')), step("f", None)];
+        assert_eq!(merge(steps), step("abcd", Some(b'e')));
+    }
+
+    #[test]
+    fn merged_step_of_long_keys_loses_none() {
+        let keys: Vec<Vec<u8>> = (0..20).map(|first| vec![first; 64 << 10]).collect();
+        assert!(merge(vec![(keys.clone(), None)]) == (keys[..16].to_vec(), Some(keys[16].clone())));
+    }
 
     #[test]
     fn a_cursor_stands_only_where_it_leaves_out_nothing() {

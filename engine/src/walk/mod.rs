@@ -13,11 +13,11 @@ use std::task::{Context, Poll, ready};
 
 use futures_lite::Stream;
 use futures_lite::future::block_on;
-use gridkv_cluster::{ShardRange, Token};
+use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, Answer};
 use gridkv_core::shards::Shards;
-use gridkv_core::walk::Cursor;
+use gridkv_core::walk::{self, Cursor};
 use gridkv_storage::KeyRange;
 
 use crate::handle::Handle;
@@ -253,24 +253,9 @@ pub(crate) async fn step_own(
     budget: usize,
     is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
 ) -> Found {
-    let layout = handle.node().layout;
-    let shard = ShardRange::owner(from, layout.shard_count);
-    let work = move |shards: &mut Shards| {
-        let mut keys = Vec::new();
-        let next = shards.of(from).walk(from, budget, &mut |entry| {
-            if is_wanted(entry.key) {
-                keys.push(entry.key.to_vec());
-            }
-        })?;
-        Ok((keys, next))
-    };
-    let found = start_step(handle, layout.core_of(from), work).await?;
-    let (keys, next) = handle.wait_for(found).await.map_err(|_| Error::Interrupted)??;
-    let after = shard.0 + 1;
-    let next = next.or_else(|| {
-        (after < layout.shard_count).then(|| ShardRange::new(after, layout.shard_count).first())
-    });
-    Ok((keys, next))
+    let work = move |shards: &mut Shards| walk::by_token(shards, from, budget, &is_wanted);
+    let found = start_step(handle, handle.node().layout.core_of(from), work).await?;
+    handle.wait_for(found).await.map_err(|_| Error::Interrupted)?
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use gridkv_cluster::ShardRange;
 use gridkv_core::error::Error;
 use gridkv_core::shards::Shards;
+use gridkv_core::walk;
 use gridkv_storage::KeyRange;
 
 use super::{replicated, start_step};
@@ -13,9 +14,6 @@ use crate::handle::Handle;
 
 /// Keys that each shard is asked for in a step.
 const STEP_KEYS: usize = 256;
-
-/// A step returns no more keys once it has this many bytes of them.
-const STEP_BYTES: usize = 1 << 20;
 
 /// Keys in order, and the one from which to go on.
 type Found = (Vec<Vec<u8>>, Option<Vec<u8>>);
@@ -47,26 +45,9 @@ pub(crate) async fn step_own(
         };
         answers.push(start_step(handle, layout.core_of(first), work).await?);
     }
-    let (mut all, mut stopped) = (Vec::new(), None::<Vec<u8>>);
+    let mut steps = Vec::with_capacity(answers.len());
     for answer in answers {
-        let found = handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??;
-        let Some((keys, next)) = found else { return Ok(None) };
-        all.extend(keys);
-        stopped = [stopped, next].into_iter().flatten().min();
+        steps.push(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);
     }
-    all.sort_unstable();
-    if let Some(stopped) = &stopped {
-        all.truncate(all.partition_point(|key| key < stopped));
-    }
-    let mut bytes = 0;
-    let has_enough = |key: &Vec<u8>| {
-        let has_enough = bytes >= STEP_BYTES;
-        bytes += key.len();
-        has_enough
-    };
-    if let Some(at) = all.iter().position(has_enough) {
-        stopped = Some(all.swap_remove(at));
-        all.truncate(at);
-    }
-    Ok(Some((all, stopped)))
+    Ok(steps.into_iter().collect::<Option<_>>().map(walk::merge))
 }

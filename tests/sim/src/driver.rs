@@ -320,8 +320,7 @@ impl Core {
 
     /// Makes all later writes newer than `cut`, as for a backup.
     pub(crate) fn pass(&mut self, cut: Timestamp) {
-        self.core.shards.iter_mut().for_each(|shard| shard.pass(cut));
-        self.tell(|it, _| it.pass(cut));
+        self.core.pass(cut);
     }
 
     /// Whether a token belongs to this core.

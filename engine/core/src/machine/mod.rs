@@ -7,7 +7,7 @@ mod transactions;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use gridkv_cluster::{Instant, Now};
+use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
 
 use self::branches::Branches;
@@ -208,6 +208,12 @@ impl Core {
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
         let until = self.machine.as_ref().map_or(Some(now.wall), |it| it.ended_until(now));
         until.map_or(0, |until| self.shards.collect_expired(budget, until))
+    }
+
+    /// Makes all later writes newer than the cut of a snapshot.
+    pub fn pass(&mut self, cut: Timestamp) {
+        self.shards.iter_mut().for_each(|shard| shard.pass(cut));
+        self.replicate(|machine, _| machine.pass(cut));
     }
 
     /// Called when another core has stopped. All that needs it fails, and the locks of its transactions are released.
