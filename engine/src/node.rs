@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use event_listener::Event;
 use gridkv_cluster::WallTime;
-use gridkv_core::scripts::Scripts;
+use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
 
@@ -81,7 +81,7 @@ pub(crate) struct Node {
     pub(crate) shutdown_asked: AtomicBool,
     /// By the places of their commands in the table.
     pub(crate) handlers: Vec<Option<Handler>>,
-    pub(crate) scripts: Scripts,
+    pub(crate) scripts: ScriptRegistry,
     /// The users with their passwords and rights, and the log of refused commands. A change applies to all cores at
     /// once.
     pub(crate) users: Users,

@@ -9,6 +9,7 @@ use std::time::Instant;
 use gridkv_cluster::ShardRange;
 use gridkv_core::account::Unread;
 use gridkv_core::machine::{Core, Setup};
+use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::shard::ShardOptions;
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
@@ -62,6 +63,7 @@ pub(super) fn build_core(
         settings: node.config.clone(),
         paused: None,
         feed: Default::default(),
+        scripts: ScriptCache::default(),
         counters: Counters::default(),
         latencies: Latencies::new(now),
         queues: Queues::new(now),

@@ -15,7 +15,7 @@ use event_listener::Event;
 use futures_lite::FutureExt;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use gridkv_cluster::TokenKey;
-use gridkv_core::scripts::Scripts;
+use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shard::SMALL_VALUE_BYTES;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
@@ -177,7 +177,7 @@ impl Threads {
             draining: AtomicBool::new(false),
             shutdown_asked: AtomicBool::new(false),
             handlers: handlers::by_place(),
-            scripts: Scripts::default(),
+            scripts: ScriptRegistry::default(),
             users,
             log: Mutex::new(config.log.clone()),
             config,

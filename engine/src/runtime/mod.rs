@@ -50,6 +50,7 @@ use gridkv_core::account::{Kept, Owner, Unread};
 use gridkv_core::acl::User;
 use gridkv_core::machine::{Core, QueueLengths};
 use gridkv_core::replication::Lookups;
+use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
@@ -101,6 +102,7 @@ pub(crate) struct World {
     pub(crate) paused: Option<Paused>,
     /// Clients that subscribe to changes.
     pub(crate) feed: Feed,
+    pub(crate) scripts: ScriptCache,
     pub(crate) counters: Counters,
     pub(crate) latencies: Latencies,
     pub(crate) queues: Queues,

@@ -1,6 +1,7 @@
 //! SCRIPT LOAD, SCRIPT EXISTS and SCRIPT FLUSH.
 
 use gridkv_core::commands::failure::Failure;
+use gridkv_core::scripts::cache::digest;
 
 use super::{SessionCall, TaskCall};
 
@@ -16,8 +17,8 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
     gridkv_core::scripts::lua::check(call.world.core.effort().clock(), text)?;
-    let digest = call.world.node.scripts.add(text);
-    call.reply.bulk(digest.as_bytes());
+    call.world.scripts.add(&call.world.node.scripts, text);
+    call.reply.bulk(digest(text).as_bytes());
     Ok(())
 }
 
@@ -26,7 +27,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
-        let is_known = call.world.node.scripts.find(digest).is_ok();
+        let is_known = call.world.scripts.find(&call.world.node.scripts, digest).is_ok();
         call.reply.integer(i64::from(is_known));
     }
     Ok(())

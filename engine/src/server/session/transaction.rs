@@ -54,7 +54,7 @@ impl Session {
     ) {
         let command = about.command;
         if matches!(command.run, Run::Digest) {
-            return match world.node.scripts.find(words[1]) {
+            return match world.scripts.find(&world.node.scripts, words[1]) {
                 Ok(script) => {
                     let name: &[u8] =
                         if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
@@ -74,7 +74,7 @@ impl Session {
         }
         // One that was named by its digest is known.
         if command.is_script() && !matches!(named.run, Run::Digest) {
-            world.node.scripts.add(words[1]);
+            world.scripts.add(&world.node.scripts, words[1]);
         }
         if self.client.multi.is_some() && !is_run_within(command) {
             self.queue(world, command, named, words);

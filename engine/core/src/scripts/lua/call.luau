@@ -1,18 +1,16 @@
--- Calls a script with globals of its own, so that nothing it changes is there for the next one.
+-- Gives a script globals of its own, which are emptied, so that nothing it sets is there for its next call.
 
-local behind_globals, behind_helpers = ...
-local error, pcall, setfenv, setmetatable, type = error, pcall, setfenv, setmetatable, type
+local clear, pcall, setfenv, setmetatable = table.clear, pcall, setfenv, setmetatable
 
-return function(script, ask, keys, arguments)
-    local function call(...)
-        local reply = ask(...)
-        if type(reply) == "table" and reply.err then
-            error(reply.err, 0)
-        end
-        return reply
+return function(script, behind_globals)
+    local globals = setmetatable({}, behind_globals)
+    setfenv(script, globals)
+    return function(keys, arguments)
+        -- A call that has run out of time has not come to its end.
+        clear(globals)
+        globals.KEYS, globals.ARGV = keys, arguments
+        local is_done, value = pcall(script)
+        clear(globals)
+        return is_done, value
     end
-    local redis = setmetatable({ call = call, pcall = ask }, behind_helpers)
-    local environment = { KEYS = keys, ARGV = arguments, redis = redis, server = redis }
-    setfenv(script, setmetatable(environment, behind_globals))
-    return pcall(script)
 end

@@ -12,6 +12,7 @@ use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Va
 
 use super::budget::Budget;
 use super::data::libraries;
+use crate::scripts::cache::digest;
 
 const GLOBALS: [&str; 18] = [
     "assert",
@@ -67,8 +68,11 @@ fn behind(lua: &Lua, shared: Table) -> Result<Table> {
 }
 
 /// The metatable of a script's global variables: behind them are those that all scripts share.
-pub(super) fn globals(lua: &Lua, budget: &Rc<Budget>) -> Result<Table> {
+pub(super) fn globals(lua: &Lua, budget: &Rc<Budget>, ask: Function) -> Result<Table> {
     let (all, shared) = (lua.globals(), lua.create_table()?);
+    let redis = redis(lua, ask)?;
+    shared.raw_set("redis", &redis)?;
+    shared.raw_set("server", redis)?;
     // They keep functions that scripts do not get by themselves.
     let bits: Table = lua.load(include_str!("bits.luau")).set_name("=bits").call(())?;
     let bits = ["bit", "struct"].map(|name| Ok((name, bits.raw_get::<Table>(name)?)));
@@ -125,9 +129,11 @@ fn find(lua: &Lua, by_pattern: Function) -> Result<Function> {
     })
 }
 
-/// The metatable of `redis`, with its functions besides its calls.
-pub(super) fn helpers(lua: &Lua) -> Result<Table> {
-    let helpers = lua.create_table()?;
+/// The table `redis`. `ask` runs a command: see `redis.luau`.
+fn redis(lua: &Lua, ask: Function) -> Result<Table> {
+    let (call, pcall): (Function, Function) =
+        lua.load(include_str!("redis.luau")).set_name("=redis").call(ask)?;
+    let helpers = lua.create_table_from([("call", call), ("pcall", pcall)])?;
     for (name, field) in [("error_reply", "err"), ("status_reply", "ok")] {
         let make = move |lua: &Lua, text: LuaString| {
             let table = lua.create_table()?;
@@ -136,7 +142,7 @@ pub(super) fn helpers(lua: &Lua) -> Result<Table> {
         };
         helpers.raw_set(name, lua.create_function(make)?)?;
     }
-    let sha1 = |_: &Lua, text: LuaString| Ok(super::digest(&text.as_bytes()));
+    let sha1 = |_: &Lua, text: LuaString| Ok(digest(&text.as_bytes()));
     helpers.raw_set("sha1hex", lua.create_function(sha1)?)?;
     // The log of scripts is not read, and all scripts replicate their writes.
     for name in ["log", "replicate_commands", "setresp", "set_repl"] {
@@ -147,7 +153,8 @@ pub(super) fn helpers(lua: &Lua) -> Result<Table> {
     {
         helpers.raw_set(*name, level)?;
     }
-    behind(lua, helpers)
+    helpers.set_readonly(true);
+    Ok(helpers)
 }
 
 #[cfg(test)]

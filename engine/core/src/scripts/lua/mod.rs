@@ -14,8 +14,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
-use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Value as Lued, VmState};
-use sha1::{Digest as _, Sha1};
+use mlua::{
+    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as Lued, VmState,
+};
+use scoped_tls_hkt::scoped_thread_local;
+use smallvec::SmallVec;
 
 use self::budget::{Budget, TOO_MUCH_MEMORY};
 use self::values::{field, to_lua, words_of, write};
@@ -26,6 +29,7 @@ use crate::commands::scope::{Bench, run_request};
 use crate::commands::table::command_of;
 use crate::commands::{Command, Flag, Run, text};
 use crate::error::Error;
+use crate::job::Access;
 use crate::resp::{Protocol, Reply, Value, parse_reply};
 
 /// Limit for the memory of Lua on one core, in bytes.
@@ -41,19 +45,22 @@ thread_local! {
     static LUA: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
+/// Runs a command for a script, and appends its reply in RESP2.
+type RunCommand<'a> = dyn FnMut(&[&[u8]], &mut Vec<u8>) + 'a;
+
+// Set while a script runs.
+scoped_thread_local!(static mut RUN_COMMAND: for<'a> &'a mut RunCommand<'a>);
+
 /// Lua on one core.
 struct Interpreter {
     lua: Lua,
-    /// `call.luau`: calls a script with its own globals.
-    call: Function,
+    /// `call.luau`: gives a script its globals, behind which are those of all scripts.
+    bind: Function,
+    behind_globals: Table,
     /// Scripts by their text.
     compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
     budget: Rc<Budget>,
-}
-
-pub(super) fn digest(script: &[u8]) -> String {
-    Sha1::digest(script).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn failure(error: &mlua::Error) -> Failure {
@@ -101,16 +108,17 @@ impl Interpreter {
         )?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
         let budget = Rc::new(Budget::new(clock));
-        let shared = (library::globals(&lua, &budget)?, library::helpers(&lua)?);
-        let call = lua.load(include_str!("call.luau")).set_name("=call").call(shared)?;
+        let bind = lua.load(include_str!("call.luau")).set_name("=call").call(())?;
+        let behind_globals =
+            library::globals(&lua, &budget, ask_function(&lua, Rc::clone(&budget))?)?;
         // Makes what is reached by other ways read-only, too, such as the methods of strings.
         lua.sandbox(true)?;
         let asked = Rc::clone(&budget);
         lua.set_interrupt(move |_| asked.check_time().map(|()| VmState::Continue));
-        Ok(Self { lua, call, compiled: BTreeMap::new(), compiled_bytes: 0, budget })
+        Ok(Self { lua, bind, behind_globals, compiled: BTreeMap::new(), compiled_bytes: 0, budget })
     }
 
-    /// The function that a script is.
+    /// The function that calls a script with its keys and arguments.
     fn compile(&mut self, script: &[u8]) -> mlua::Result<Function> {
         if let Some(function) = self.compiled.get(script) {
             return Ok(function.clone());
@@ -123,7 +131,7 @@ impl Interpreter {
         // Bytecode is not checked by any Lua: whoever could send it could read and write the process' memory.
         let (_, body) = flags(script)?;
         let chunk = self.lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text);
-        let function = chunk.into_function()?;
+        let function: Function = self.bind.call((chunk.into_function()?, &self.behind_globals))?;
         if self.compiled_bytes + script.len() > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.compiled_bytes = 0;
@@ -132,6 +140,25 @@ impl Interpreter {
         self.compiled.insert(script.into(), function.clone());
         Ok(function)
     }
+}
+
+/// The function behind `redis.call`.
+fn ask_function(lua: &Lua, budget: Rc<Budget>) -> mlua::Result<Function> {
+    let buffer = Cell::new(Vec::new());
+    lua.create_function(move |lua, words: MultiValue| {
+        let words = words_of(lua, words, &budget)?;
+        let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
+        let mut out = buffer.take();
+        RUN_COMMAND.with(|run| run(&words, &mut out));
+        let (value, _) =
+            parse_reply(&out).ok().flatten().expect("a command writes one whole reply");
+        out.clear();
+        out.shrink_to(4 << 10);
+        buffer.set(out);
+        let failure =
+            if let Value::Error(text) = &value { Some(lua.create_string(text)?) } else { None };
+        Ok((to_lua(lua, value)?, failure))
+    })
 }
 
 /// What the first line of a script says, such as `#!lua flags=no-writes`: whether it only reads. The script follows, with
@@ -203,57 +230,44 @@ pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
 pub(super) fn run(
     bench: &mut Bench<'_>,
     script: &[u8],
-    (keys, arguments): (&[&[u8]], &[&[u8]]),
+    keys: &[&[u8]],
+    arguments: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let must_wait = Cell::new(false);
-    let clock = Rc::clone(bench.effort().clock());
-    let bench = RefCell::new(bench);
+    let (only_reads, _) = flags(script).map_err(|error| failure(&error))?;
+    let access = if only_reads { Access::Read } else { Access::Write };
+    let (clock, mut must_wait) = (Rc::clone(bench.effort().clock()), false);
+    let mut run_command = |words: &[&[u8]], out: &mut Vec<u8>| {
+        if let Err(failure) = ask(bench, keys, access, words, out) {
+            must_wait |= failure == Failure::Store(Error::Busy);
+            out.clear();
+            Reply::new(out, Protocol::Resp2).error(failure);
+        }
+    };
     let result = with(&clock, |interpreter| {
-        let (only_reads, _) = flags(script)?;
         let script = interpreter.compile(script)?;
-        let Interpreter { lua, call, budget, .. } = &*interpreter;
-        let ask = |lua: &Lua, words: MultiValue| {
-            let words = words_of(lua, words, budget)?;
-            let words: Vec<_> = words.iter().map(mlua::LuaString::as_bytes).collect();
-            let words: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
-            let value = ask(&mut bench.borrow_mut(), (keys, only_reads), &words).unwrap_or_else(
-                |failure| {
-                    must_wait.set(must_wait.get() || failure == Failure::Store(Error::Busy));
-                    Value::Error(failure.to_string().into_bytes())
-                },
-            );
-            to_lua(lua, value)
-        };
-        let table = |words: &[&[u8]]| {
-            let words = words.iter().map(|word| lua.create_string(word));
-            lua.create_sequence_from(words.collect::<mlua::Result<Vec<_>>>()?)
-        };
-        lua.scope(|scope| {
-            let ask = scope.create_function(ask)?;
-            let called = call.call((script, ask, table(keys)?, table(arguments)?));
-            let (is_done, value): (bool, Lued) = called?;
-            if !is_done {
-                return Ok(Err(failure_with(&value)?));
-            }
-            let mut out = Vec::new();
-            write(&mut Reply::new(&mut out, reply.protocol()), &value, 0, budget)?;
-            Ok(Ok(out))
-        })
+        let Interpreter { lua, budget, .. } = &*interpreter;
+        let table = |words: &[&[u8]]| lua.create_sequence_from(words.iter().map(LuaString::wrap));
+        let given = (table(keys)?, table(arguments)?);
+        let (is_done, value): (bool, Lued) =
+            RUN_COMMAND.set(&mut run_command, || script.call(given))?;
+        if is_done {
+            write(reply, &value, 0, budget).map(Ok)
+        } else {
+            failure_with(&value).map(Err)
+        }
     });
-    if must_wait.get() {
-        return Err(Failure::Store(Error::Busy));
-    }
-    reply.buffer().extend_from_slice(&result??);
-    Ok(())
+    if must_wait { Err(Error::Busy.into()) } else { result? }
 }
 
-/// Runs a command for a script.
+/// Runs a command for a script that may use `keys`, and appends the reply to `out`.
 fn ask(
     bench: &mut Bench<'_>,
-    (keys, only_reads): (&[&[u8]], bool),
+    keys: &[&[u8]],
+    access: Access,
     words: &[&[u8]],
-) -> Result<Value> {
+    out: &mut Vec<u8>,
+) -> Result {
     let Some(name) = words.first() else {
         return Err(Failure::text(
             "ERR Please specify at least one argument for this redis.call() call",
@@ -262,14 +276,17 @@ fn ask(
     if name.eq_ignore_ascii_case(b"time") {
         let millis = bench.effort().clock().wall().as_millis();
         let parts = [millis / 1_000, millis % 1_000 * 1_000];
-        return Ok(Value::Array(parts.map(|it| Value::Bulk(it.to_string().into_bytes())).into()));
+        let mut reply = Reply::new(out, Protocol::Resp2);
+        reply.array(2);
+        parts.iter().for_each(|part| reply.bulk(itoa::Buffer::new().format(*part).as_bytes()));
+        return Ok(());
     }
     let command = command_of(name, || words.get(1).copied());
     let command: &'static Command = command
         .filter(|command| matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Joint(..)))
         .filter(|command| !matches!(command.name, "eval" | "eval_ro" | "gridkv|block"))
         .ok_or_else(|| Failure::text("ERR Unknown Redis command called from script"))?;
-    if only_reads && command.has(Flag::Write) {
+    if access == Access::Read && command.has(Flag::Write) {
         let text = "ERR Write commands are not allowed from read-only scripts.";
         return Err(Failure::text(text));
     }
@@ -281,8 +298,5 @@ fn ask(
         let text = "ERR Script attempted to access a key that is not among its KEYS";
         return Err(Failure::text(text));
     }
-    let mut out = Vec::new();
-    run_request(command, words, bench, Protocol::Resp2, &mut out)?;
-    let (value, _) = parse_reply(&out).ok().flatten().expect("it was written here");
-    Ok(value)
+    Ok(run_request(command, words, bench, Protocol::Resp2, out)?)
 }

@@ -1,6 +1,7 @@
 //! Converts between replies of commands and values of Lua, as Redis does.
 
-use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value as Lued};
+use mlua::{BorrowedBytes, Error, Lua, LuaString, MultiValue, Result, Table, Value as Lued};
+use smallvec::SmallVec;
 
 use super::budget::Budget;
 use crate::commands::text;
@@ -10,14 +11,18 @@ use crate::resp::{Reply, Value};
 const DEPTH_MAX: usize = 32;
 
 /// The words of a command: strings and numbers.
-pub(super) fn words_of(lua: &Lua, words: MultiValue, budget: &Budget) -> Result<Vec<LuaString>> {
+pub(super) fn words_of(
+    lua: &Lua,
+    words: MultiValue,
+    budget: &Budget,
+) -> Result<SmallVec<[BorrowedBytes; 4]>> {
     let wrong =
         || Error::runtime("ERR Lua redis lib command arguments must be strings or integers");
     let word = |word: Lued| {
         let is_word = matches!(word, Lued::String(_) | Lued::Integer(_) | Lued::Number(_));
         let word = if is_word { lua.coerce_string(word)? } else { None };
-        let word = word.ok_or_else(wrong)?;
-        budget.take_bytes(word.as_bytes().len())?;
+        let word = word.ok_or_else(wrong)?.as_bytes();
+        budget.take_bytes(word.len())?;
         Ok(word)
     };
     words.into_iter().map(word).collect()

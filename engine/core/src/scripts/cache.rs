@@ -1,0 +1,129 @@
+//! The texts of scripts by their digests. A node has one registry, and each core remembers what it has found there, so
+//! that a known script costs no lock and no SHA-1.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use sha1::{Digest as _, Sha1};
+
+use crate::commands::failure::Failure;
+
+/// Largest total size in bytes of the scripts that are known by their digest; the oldest are dropped.
+const SCRIPT_BYTES_MAX: usize = 16 << 20;
+
+/// The SHA-1 of a script, in hexadecimal.
+#[must_use]
+pub fn digest(script: &[u8]) -> String {
+    format!("{:x}", Sha1::digest(script))
+}
+
+/// The scripts that a node knows.
+#[derive(Debug, Default)]
+pub struct ScriptRegistry {
+    texts: Mutex<Texts>,
+    /// Grows whenever scripts are dropped.
+    generation: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Texts {
+    by_digest: BTreeMap<Vec<u8>, Arc<[u8]>>,
+    /// Oldest first.
+    digests: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+impl ScriptRegistry {
+    fn texts(&self) -> MutexGuard<'_, Texts> {
+        self.texts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, text: &Arc<[u8]>) {
+        let digest = digest(text).into_bytes();
+        let mut texts = self.texts();
+        if texts.by_digest.insert(digest.clone(), Arc::clone(text)).is_none() {
+            texts.bytes += text.len();
+            texts.digests.push_back(digest);
+        }
+        while texts.bytes > SCRIPT_BYTES_MAX
+            && let Some(oldest) = texts.digests.pop_front()
+        {
+            texts.bytes -= texts.by_digest.remove(&oldest).map_or(0, |text| text.len());
+            self.generation.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Forgets all scripts, on all cores.
+    pub fn clear(&self) {
+        *self.texts() = Texts::default();
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+}
+
+/// The scripts of the registry that one core has used.
+#[derive(Debug, Default)]
+pub struct ScriptCache {
+    generation: u64,
+    by_digest: BTreeMap<Vec<u8>, Arc<[u8]>>,
+    added: BTreeSet<Arc<[u8]>>,
+}
+
+impl ScriptCache {
+    /// Makes a script known to all cores.
+    pub fn add(&mut self, registry: &ScriptRegistry, text: &[u8]) {
+        self.follow(registry);
+        if !self.added.contains(text) {
+            let text = Arc::from(text);
+            registry.add(&text);
+            self.added.insert(text);
+        }
+    }
+
+    /// The script with this digest, in any case of its letters.
+    ///
+    /// # Errors
+    ///
+    /// `NOSCRIPT`.
+    pub fn find(&mut self, registry: &ScriptRegistry, digest: &[u8]) -> Result<Arc<[u8]>, Failure> {
+        let unknown = || Failure::text("NOSCRIPT No matching script. Please use EVAL.");
+        let mut digest = <[u8; 40]>::try_from(digest).map_err(|_| unknown())?;
+        digest.make_ascii_lowercase();
+        self.follow(registry);
+        if let Some(text) = self.by_digest.get(&digest[..]) {
+            return Ok(Arc::clone(text));
+        }
+        // A copy, since cores that shared the text would also share its count of references.
+        let text: Arc<[u8]> =
+            registry.texts().by_digest.get(&digest[..]).ok_or_else(unknown)?[..].into();
+        self.by_digest.insert(digest.to_vec(), Arc::clone(&text));
+        Ok(text)
+    }
+
+    fn follow(&mut self, registry: &ScriptRegistry) {
+        let generation = registry.generation.load(Ordering::Acquire);
+        if self.generation != generation {
+            *self = Self { generation, ..Self::default() };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_forget_what_the_registry_drops() {
+        let registry = ScriptRegistry::default();
+        let (mut one, mut other) = (ScriptCache::default(), ScriptCache::default());
+        let name = digest(b"return 1").to_ascii_uppercase().into_bytes();
+        let crowd_out =
+            |registry: &ScriptRegistry| registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
+        for drop_it in [ScriptRegistry::clear, crowd_out] {
+            one.add(&registry, b"return 1");
+            assert_eq!(*other.find(&registry, &name).unwrap(), *b"return 1");
+            drop_it(&registry);
+            assert!(other.find(&registry, &name).is_err());
+        }
+    }
+}
