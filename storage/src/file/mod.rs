@@ -161,8 +161,8 @@ pub struct FileStorage<D> {
     endings: Endings,
     /// Tombstones that the index forgets when they are durable, oldest first.
     fading: VecDeque<(LogPosition, Ident)>,
-    /// Log position of the last removal of everything.
-    cleared_at: LogPosition,
+    /// A key that is not in the index may owe that to a write up to here: a removal of everything, or an expiry.
+    dropped_at: LogPosition,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -366,6 +366,9 @@ impl<D: Disk> FileStorage<D> {
         match self.tombstones {
             Tombstones::Drop => {
                 self.floor = self.floor.max(known.version);
+                if let Some(position) = self.log.unsettled(known.place) {
+                    self.dropped_at = self.dropped_at.max(position);
+                }
                 self.index.remove(ident);
                 self.forsake(&known);
                 // The record covers older ones, and compaction turns it into a tombstone.

@@ -180,7 +180,7 @@ impl<D: Disk> FileStorage<D> {
             pin_count: 0,
             endings: Endings::default(),
             fading: VecDeque::new(),
-            cleared_at: LogPosition(0),
+            dropped_at: LogPosition(0),
         };
         let recovered = Recovered { damages, ..Recovered::default() };
         let recovered = match loaded {

@@ -222,7 +222,7 @@ impl<D: Disk> Log for FileStorage<D> {
         }
         let known = self.index.find(self.ident(token, key));
         known.map_or_else(
-            || (self.cleared_at > self.log.durable()).then_some(self.cleared_at),
+            || (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
             |known| self.log.unsettled(known.place),
         )
     }
@@ -500,7 +500,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.floor = self.floor.max(version);
         self.cleared = self.cleared.max(version);
         self.log.floor = self.floor;
-        self.cleared_at = self.log.appended();
+        self.dropped_at = self.log.appended();
         self.cache.forget_all();
         let left = self.index.clear(version);
         self.is_giving_way = true;

@@ -153,3 +153,18 @@ fn what_a_record_that_has_ended_covers_stays_covered_where_tombstones_are_droppe
     assert!(!is_left, "its file is gone, and what it said is kept elsewhere");
     assert_eq!(rig.store.peek(token, b"ended", rig.now), Lookup::Absent);
 }
+
+/// Standalone seed 0x248: a DEL found nothing and was answered at once. A crash then took back the expiry.
+#[test]
+fn expired_key_is_unsettled_like_its_expiry() {
+    let (mut rig, _disk) = Rig::new(1);
+    rig.set(b"key", b"lasting");
+    rig.commit();
+    let expires_at = rig.now + Duration::from_millis(1);
+    rig.apply(b"key", Some(b"lasting"), Some(expires_at));
+    assert_eq!(rig.store.collect_expired(1 << 20, expires_at + Duration::from_secs(5)), 1);
+    let token = contract::token_of(b"key");
+    assert_eq!(rig.store.unsettled(token, b"key"), Some(rig.store.appended()));
+    rig.commit();
+    assert_eq!(rig.store.unsettled(token, b"key"), None);
+}
