@@ -14,7 +14,6 @@ use self::branches::Branches;
 use self::transactions::Transactions;
 use crate::account::{Account, Effort};
 use crate::clock::Clock;
-use crate::commands::failure::Failure;
 use crate::commit_queue::CommitQueue;
 use crate::disk_queue::{DiskQueue, Stuck};
 use crate::error::Error;
@@ -219,7 +218,8 @@ impl Core {
     /// Called when another core has stopped. All that needs it fails, and the locks of its transactions are released.
     pub fn on_stopped(&mut self, core: usize) {
         for waiter in self.links.give_up(core) {
-            self.fail(Asker::Client(waiter), &Failure::CoreStopped);
+            // The core may have run it, and made it durable.
+            self.fail(Asker::Client(waiter), &Error::Interrupted.into());
         }
         self.abort_transactions(core);
     }
