@@ -66,7 +66,7 @@ pub struct Effort {
 
 impl Effort {
     /// Some milliseconds of work.
-    pub(crate) const TURN: usize = 8 << 20;
+    pub const TURN: usize = 8 << 20;
     /// What any request counts, besides its bytes.
     pub const REQUEST: usize = 4 << 10;
 

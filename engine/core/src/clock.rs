@@ -21,11 +21,11 @@ pub trait Clock: std::fmt::Debug {
 #[derive(Debug, Default)]
 pub struct ManualClock {
     /// The time of day.
-    pub(crate) wall: Cell<WallTime>,
+    pub wall: Cell<WallTime>,
     /// The other two clocks.
-    pub(crate) elapsed: Cell<Duration>,
+    pub elapsed: Cell<Duration>,
     /// Added to `elapsed` at each reading, as the time that work takes.
-    pub(crate) step: Duration,
+    pub step: Duration,
 }
 
 impl Clock for ManualClock {

@@ -25,8 +25,9 @@ impl Layout {
         self.core_of_shard(self.shard_of(token))
     }
 
+    /// The shard that owns `token`, by its number in the node.
     #[inline]
-    pub(crate) fn shard_of(self, token: Token) -> u16 {
+    pub fn shard_of(self, token: Token) -> u16 {
         ShardRange::owner(token, self.shard_count).0
     }
 

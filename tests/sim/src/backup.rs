@@ -200,7 +200,7 @@ impl World {
 }
 
 /// A disk with a copy of some files.
-fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDisk {
+pub(super) fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDisk {
     let copy = SimulatedDisk::new(0, Faults::NONE);
     for (file, _) in disk.files() {
         if names.contains(&file.name()) {

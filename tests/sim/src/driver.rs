@@ -18,8 +18,10 @@ use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};
 use gridkv_cluster::{
     Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
+use gridkv_core::acl::User;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::{Command, key_block};
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
 use gridkv_core::forward;
@@ -31,6 +33,7 @@ use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
+use gridkv_core::transaction::Transaction;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
@@ -345,6 +348,10 @@ impl Core {
         let command = command_of(words[0], || None).expect("it is a command");
         assert!(command.can_be_handed_over(words.len()), "it is about one key");
         let token = self.core.shards.token_key().token(words[command.key_of_part()]);
+        let wrapped = wrap(tag, command, words);
+        let wrapped: Vec<&[u8]> = wrapped.iter().map(Vec::as_slice).collect();
+        let (command, words) =
+            (command_of(wrapped[0], || Some(wrapped[1])).expect("a known command"), &wrapped);
         let waiter = Waiter { connection: 0, sequence: tag };
         let about = About { command, protocol: Protocol::Resp3, token, level };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
@@ -549,9 +556,30 @@ impl Core {
     }
 }
 
+/// The words for a request. Some become a script or stand between MULTI and EXEC, which must make no difference.
+fn wrap(tag: u64, command: &'static Command, words: &[&[u8]]) -> Vec<Vec<u8>> {
+    let transaction = match tag % 8 {
+        0 => {
+            let mut multi = Transaction::of_multi();
+            multi.push(command, command, words);
+            multi
+        }
+        1 => {
+            let eval: [&[u8]; 4] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", words[1]];
+            Transaction::of(
+                command_of(eval[0], || None).expect("a known command"),
+                &[&eval, words].concat(),
+            )
+        }
+        _ => return words.iter().map(|word| word.to_vec()).collect(),
+    };
+    key_block::words_of(&transaction, words[1], &User::first(None))
+}
+
 fn replied(waiter: Waiter, part: Part, bytes: Vec<u8>) -> Effect {
     let reply = match part {
-        Part::Reply => Ok(bytes),
+        // Without the array of EXEC.
+        Part::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
         Part::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
         Part::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
         Part::Wait => unreachable!("what waits is not told"),

@@ -13,6 +13,8 @@
 //! | `world`, `event` | the simulated world, and what happens in it |
 //! | `life` | start and end of nodes |
 //! | `process`, `effect` | one process of a node: its membership and its cores; what it wants done |
+//! | `driver` | gives one core its events, as the engine's loop does |
+//! | [`standalone`] | a run of its own for each seed: one node with transactions, walks and snapshots |
 //! | `mail` | mail between the cores of a node |
 //! | `store` | the stores of its shards |
 //! | `network` | the network between nodes |
@@ -60,6 +62,7 @@ mod roll_back;
 mod rot;
 pub mod scale;
 pub mod shrink;
+pub mod standalone;
 mod store;
 mod stream;
 mod trace;
@@ -170,11 +173,13 @@ fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Do
         }
         Done { hash: world.trace.hash(), report: std::mem::take(&mut world.report) }
     }));
-    outcome.map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
-        text.unwrap_or_else(|| "a panic without words".to_owned())
-    })
+    outcome.map_err(|panic| text_of(&*panic))
+}
+
+fn text_of(panic: &dyn std::any::Any) -> String {
+    let text = panic.downcast_ref::<String>().cloned();
+    let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
+    text.unwrap_or_else(|| "a panic without words".to_owned())
 }
 
 fn log_path(seed: u64) -> PathBuf {

@@ -48,7 +48,7 @@ pub(super) fn copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk
     ShardCopy { disk, setup: setup(1 << 20, Durability::None), options: options(shard, 0) }
 }
 
-fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
+pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
     Setup {
         cache_bytes_max,
         durability,
@@ -59,7 +59,7 @@ fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
     }
 }
 
-fn options(Shard { index, count, has_own_key }: Shard, seed: u64) -> Options {
+pub(super) fn options(Shard { index, count, has_own_key }: Shard, seed: u64) -> Options {
     Options {
         token_key: if has_own_key {
             TokenKey::new([8; TokenKey::BYTES])

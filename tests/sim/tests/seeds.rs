@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use gridkv_sim::report::Report;
-use gridkv_sim::{Failure, assert_busy, parse_seed, run, say};
+use gridkv_sim::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
 
 /// Seeds that have found bugs, with descriptions. A seed leads to other events when the simulator
 /// changes, so each bug also has a unit test beside its machine.
@@ -28,7 +28,10 @@ fn is_replay() -> Option<u64> {
 }
 
 /// Runs seeds on all processors until there are no more, or one fails.
-fn run_all(seeds: impl Iterator<Item = u64> + Send) -> (Report, u64) {
+fn run_all(
+    run: fn(u64) -> Result<Done, Failure>,
+    seeds: impl Iterator<Item = u64> + Send,
+) -> (Report, u64) {
     let seeds = Mutex::new(seeds);
     let failed: Mutex<Option<Failure>> = Mutex::new(None);
     let sum = Mutex::new((Report::default(), 0));
@@ -76,12 +79,12 @@ fn what_is_promised_holds_whatever_goes_wrong() {
         return;
     }
     let found = FOUND.iter().map(|(seed, _)| *seed);
-    let (mut report, mut count) = run_all(found.chain(0..FIXED_COUNT));
+    let (mut report, mut count) = run_all(run, found.chain(0..FIXED_COUNT));
     let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(20);
     let end = Instant::now() + Duration::from_secs(seconds);
     let first = commit() << 4;
     let fresh = (first..).take_while(move |_| Instant::now() < end);
-    let (its_report, its_count) = run_all(fresh);
+    let (its_report, its_count) = run_all(run, fresh);
     report.merge(&its_report);
     count += its_count;
     say(&format!("{count} seeds, {its_count} of them from {first:#x} on\n{report}"));
@@ -97,5 +100,17 @@ fn the_same_seed_does_the_same() {
         let one = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
         let other = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
         assert_eq!(one, other, "seed {seed}");
+    }
+}
+
+#[test]
+fn standalone_node_keeps_its_promises() {
+    if is_replay().is_some() {
+        return;
+    }
+    let (report, count) = run_all(standalone::run, (0..200).chain((commit() << 4..).take(50)));
+    standalone::assert_busy(&report, count);
+    for seed in 0..5 {
+        assert_eq!(standalone::run(seed).unwrap(), standalone::run(seed).unwrap(), "seed {seed}");
     }
 }

@@ -11,16 +11,22 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use gridkv_sim::report::Report;
 use gridkv_sim::shrink::{Reduction, kind_of};
-use gridkv_sim::{assert_busy, histories, parse_seed, run, run_reduced, say};
+use gridkv_sim::{
+    Done, Failure, assert_busy, histories, parse_seed, run, run_reduced, say, standalone,
+};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
     let number = |name: &str| *matches.get_one::<u64>(name).expect("it has a default");
+    let is_standalone = matches.get_flag("standalone");
     if let Some(text) = matches.get_one::<String>("seed") {
         let seed = parse_seed(text).expect("a number");
+        if is_standalone {
+            return show(standalone::run(seed));
+        }
         let reduction = match reduction(&matches) {
             Ok(reduction) => reduction,
             Err(wrong) => {
@@ -32,23 +38,22 @@ fn main() -> ExitCode {
             return write_histories(Path::new(directory), seed, &reduction);
         }
         say(&format!("{:#?}", reduction.options(seed)));
-        return match run_reduced(seed, &reduction) {
-            Ok(done) => {
-                tell(&format!("{}\nhash {:#x}", done.report, done.hash));
-                ExitCode::SUCCESS
-            }
-            Err(_) => ExitCode::FAILURE,
-        };
+        return show(run_reduced(seed, &reduction));
     }
     let (first, count, threads) = (number("first"), number("seeds"), number("threads"));
     let start = Instant::now();
-    let (report, failed) = run_all(first, count, threads, number("failures"));
+    let run = if is_standalone { standalone::run } else { run };
+    let (report, failed) = run_all(run, first, count, threads, number("failures"));
     let seconds = start.elapsed().as_secs_f64();
     tell(&format!("{report}"));
     tell(&format!("{} seeds in {seconds:.1} s: {:.1} a second", count, count as f64 / seconds));
     if failed.is_empty() {
         // Panics with the first event that no seed has reached.
-        assert_busy(&report, count);
+        if is_standalone {
+            standalone::assert_busy(&report, count)
+        } else {
+            assert_busy(&report, count)
+        }
         return ExitCode::SUCCESS;
     }
     let mut by_reason: std::collections::BTreeMap<String, Vec<u64>> = Default::default();
@@ -65,6 +70,16 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
+fn show(result: Result<Done, Failure>) -> ExitCode {
+    match result {
+        Ok(done) => {
+            tell(&format!("{}\nhash {:#x}", done.report, done.hash));
+            ExitCode::SUCCESS
+        }
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
 /// Writes the history of each key that has one order.
 fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCode {
     for (key, text) in histories(seed, reduction) {
@@ -78,11 +93,12 @@ fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCo
 }
 
 fn run_all(
+    run: fn(u64) -> Result<Done, Failure>,
     first: u64,
     count: u64,
     threads: u64,
     failures_max: u64,
-) -> (Report, Vec<gridkv_sim::Failure>) {
+) -> (Report, Vec<Failure>) {
     let failure_count = AtomicU64::new(0);
     let work = |thread: u64| {
         let (mut report, mut failed) = (Report::default(), Vec::new());
@@ -128,6 +144,12 @@ fn command() -> Command {
     Command::new("sim")
         .about(
             "Simulates clusters from seeds, with all that can go wrong, and checks what must hold.",
+        )
+        .arg(
+            Arg::new("standalone")
+                .long("standalone")
+                .action(ArgAction::SetTrue)
+                .help("one node with transactions, walks and snapshots, in place of a cluster"),
         )
         .arg(number("seeds", "1000", "how many seeds"))
         .arg(number("first", "0", "the first"))

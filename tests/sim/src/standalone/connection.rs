@@ -1,0 +1,173 @@
+//! A client's way to its core: the calls that a session and its tasks make. It is used within that core's turns.
+
+use std::cell::{Cell, RefMut};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use gridkv_cluster::replication::Level;
+use gridkv_core::commands::Command;
+use gridkv_core::commands::table::command_of;
+use gridkv_core::error::Error;
+use gridkv_core::job::{Answer, Job};
+use gridkv_core::machine::AtomicRequest;
+use gridkv_core::replies::Gather;
+use gridkv_core::reply_to::{Asker, Part, Waiter};
+use gridkv_core::request::About;
+use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
+use gridkv_core::transaction::{Transaction, Watch};
+use gridkv_core::wait::Hold;
+
+use super::SharedNode;
+use super::node::{Letter, Node, Socket};
+
+const PROTOCOL: Protocol = Protocol::Resp2;
+
+pub(super) struct Connection {
+    node: SharedNode,
+    pub(super) core: usize,
+    pub(super) id: u64,
+}
+
+/// The command and the words of a line. Only spaces end words.
+fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
+    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    (command_of(words[0], || None).expect("clients send known commands"), words)
+}
+
+impl Connection {
+    pub(super) fn open(shared: &SharedNode) -> Self {
+        let node = &mut *shared.borrow_mut();
+        node.sockets.push(Socket::default());
+        node.answered_at = node.turn_count;
+        Self { node: Rc::clone(shared), core: node.any_core(), id: node.sockets.len() as u64 - 1 }
+    }
+
+    pub(super) fn node(&self) -> RefMut<'_, Node> {
+        self.node.borrow_mut()
+    }
+
+    /// Sends requests on one key each, all before the first reply.
+    pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
+        for (command, words) in lines.iter().map(|line| parse(line)) {
+            let about = About {
+                command,
+                protocol: PROTOCOL,
+                token: crate::token_of(words[1]),
+                level: Level::Quorum,
+            };
+            self.send(|node, slot, out| {
+                let done = node.core(self.core).run(about, &words, Asker::Client(slot), out)?;
+                if done.result == Part::Failed {
+                    let text = std::mem::take(out);
+                    Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
+                }
+                Some(done.hold)
+            });
+        }
+        let replies = self.receive().await;
+        assert_eq!(replies.len(), lines.len(), "each request has one reply");
+        replies
+    }
+
+    /// Sends a command on several keys. Returns `None` if it is declined.
+    pub(super) async fn atomic(&self, line: &str, declined_above: Option<usize>) -> Option<Value> {
+        let (command, words) = parse(line);
+        self.send(|node, slot, out| {
+            let request =
+                AtomicRequest { command, words: &words, protocol: PROTOCOL, rights: None };
+            let done = node.core(self.core).attempt_atomic(request, out);
+            if done.is_none() {
+                let mut transaction = Transaction::of(command, &words);
+                transaction.declined_above = declined_above;
+                node.core(self.core).begin(transaction, slot);
+            }
+            Some(done?.hold)
+        });
+        let reply = self.receive().await.pop();
+        assert_eq!(reply.is_none(), std::mem::take(&mut self.node().socket(self.id).is_declined));
+        self.node().report.add("declined reads", reply.is_none().into());
+        reply
+    }
+
+    /// `MULTI`, these lines, and `EXEC`.
+    pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
+        let mut transaction = Transaction::of_multi();
+        transaction.watches = watches;
+        for (command, words) in lines.iter().map(|line| parse(line)) {
+            transaction.push(command, command, &words);
+        }
+        self.send(|node, slot, out| {
+            let done = node.core(self.core).transact(transaction, slot)?;
+            *out = done.result;
+            Some(done.hold)
+        });
+        self.receive().await.pop().expect("EXEC has a reply")
+    }
+
+    /// `FLUSHALL`
+    pub(super) async fn flush(&self) -> Value {
+        let result = Rc::new(Cell::new(None));
+        let sender = Rc::clone(&result);
+        self.node().core(self.core).flush(Box::new(move |end| sender.set(Some(end))));
+        let result = self.until(|_| result.take()).await;
+        result.map_or_else(|failure| Value::Error(failure.to_string().into()), Value::Simple)
+    }
+
+    /// Runs a job on a core.
+    pub(super) async fn call<T>(
+        &self,
+        core: usize,
+        job: Box<dyn Job>,
+        answer: Answer<T>,
+    ) -> Result<T, Error> {
+        self.node().letters[core][self.core].push_back(Letter::Job(job));
+        answer.await.map_err(|_| Error::Interrupted)?
+    }
+
+    /// `begin` writes a reply and returns its hold, or returns `None` if the reply comes later.
+    fn send(&self, begin: impl FnOnce(&mut Node, Waiter, &mut Vec<u8>) -> Option<Option<Hold>>) {
+        let (node, mut out) = (&mut *self.node(), Vec::new());
+        let sequence = node.socket(self.id).replies.next_sequence();
+        let before = node.socket(self.id).replies.buffer().len();
+        let done = begin(node, Waiter { connection: self.id, sequence }, &mut out);
+        let replies = &mut node.socket(self.id).replies;
+        replies.buffer().extend(out);
+        match done {
+            None => assert_eq!(replies.wait(Gather::One, PROTOCOL, 1, false, ()), sequence),
+            Some(Some(hold)) => replies.hold(before, hold, ()),
+            Some(None) => {}
+        }
+    }
+
+    /// All outstanding replies.
+    async fn receive(&self) -> Vec<Value> {
+        let mut bytes = Vec::new();
+        let read = |node: &mut Node| {
+            let core = node.cores[self.core].as_mut()?;
+            let Socket { replies, is_held: is_held @ false, .. } =
+                &mut node.sockets[self.id as usize]
+            else {
+                return None;
+            };
+            bytes.extend(replies.take_output(|hold| core.shards.standing(hold), |(), _| {}));
+            *is_held =
+                replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();
+            replies.are_over().then_some(())
+        };
+        self.until(read).await;
+        let (mut rest, mut replies) = (&bytes[..], Vec::new());
+        while let Some((reply, len)) = parse_reply(rest).expect("replies are RESP") {
+            replies.push(reply);
+            rest = &rest[len..];
+        }
+        replies
+    }
+
+    pub(super) async fn until<T>(&self, mut look: impl FnMut(&mut Node) -> Option<T>) -> T {
+        let found = poll_fn(|_| look(&mut self.node()).map_or(Poll::Pending, Poll::Ready)).await;
+        let node = &mut *self.node();
+        node.answered_at = node.turn_count;
+        found
+    }
+}

@@ -1,0 +1,139 @@
+//! What clients have asked for, and what they were told, in the order of one counter.
+
+use gridkv_core::shards::Layout;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The time of something that never came.
+pub(super) const NEVER: u64 = u64::MAX;
+
+/// The numbers of the operations that have appended to a value, in order.
+pub(super) type List = Vec<usize>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Appends its own number to each key.
+    Append,
+    /// The same, and the keys expire at one time.
+    AppendExpiring,
+    /// Deletes its keys; all, if it names none.
+    Remove,
+    /// Has found these values at one time.
+    Read(Vec<List>),
+    /// A snapshot was restored with these values.
+    Restore(Vec<List>),
+    /// Renames one of two keys to the other.
+    Rename,
+    /// Has found so many of these two.
+    Count(i64),
+    /// Has seen each key that is written once so many times.
+    Walk(Vec<usize>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Acknowledged,
+    Refused,
+    /// It may have been done, or done on some shards.
+    Unknown,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) number: usize,
+    pub(super) client: u64,
+    pub(super) keys: Vec<String>,
+    pub(super) action: Action,
+    pub(super) verdict: Verdict,
+    pub(super) begun_at: u64,
+    /// [`NEVER`] unless it is acknowledged or refused.
+    pub(super) ended_at: u64,
+}
+
+impl Entry {
+    pub(super) fn has(&self, key: &String) -> bool {
+        self.keys.is_empty() || self.keys.contains(key)
+    }
+
+    /// True when it was acknowledged before the other began.
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        self.verdict == Verdict::Acknowledged && self.ended_at < other.begun_at
+    }
+
+    /// The keys that it has read, with their values.
+    pub(super) fn values(&self) -> impl Iterator<Item = (&String, &List)> {
+        let lists = match &self.action {
+            Action::Read(lists) | Action::Restore(lists) => &lists[..],
+            _ => &[],
+        };
+        self.keys.iter().zip(lists)
+    }
+}
+
+pub(super) struct History {
+    pub(super) entries: Vec<Entry>,
+    pub(super) layout: Layout,
+    /// Whether any key may go at any time.
+    pub(super) evicts: bool,
+    now: u64,
+}
+
+impl History {
+    pub(super) const fn new(layout: Layout, evicts: bool) -> Self {
+        Self { entries: Vec::new(), layout, evicts, now: 0 }
+    }
+
+    /// Returns the number of the operation.
+    pub(super) fn begin(&mut self, client: u64, keys: &[String], action: Action) -> usize {
+        self.now += 1;
+        let (number, keys, verdict) = (self.entries.len(), keys.to_vec(), Verdict::Unknown);
+        self.entries.push(Entry {
+            number,
+            client,
+            keys,
+            action,
+            verdict,
+            begun_at: self.now,
+            ended_at: NEVER,
+        });
+        number
+    }
+
+    pub(super) fn end(&mut self, number: usize, verdict: Verdict) {
+        self.now += 1;
+        let entry = &mut self.entries[number];
+        (entry.verdict, entry.ended_at) =
+            (verdict, if verdict == Verdict::Unknown { NEVER } else { self.now });
+    }
+
+    /// Ends a read with what it has found.
+    pub(super) fn found(&mut self, number: usize, action: Action) {
+        self.entries[number].action = action;
+        self.end(number, Verdict::Acknowledged);
+    }
+
+    /// The operations that may have removed a key before `read` ended.
+    pub(super) fn removals(&self, key: &String, read: &Entry) -> impl Iterator<Item = &Entry> {
+        let removes = |it: &&Entry| matches!(it.action, Action::Remove | Action::AppendExpiring);
+        let earlier = self.entries.iter().take_while(|it| it.begun_at < read.ended_at);
+        earlier.filter(removes).filter(|it| it.verdict != Verdict::Refused && it.has(key))
+    }
+
+    /// The writes to a key that nothing can have removed before `read` ended.
+    pub(super) fn lasting_writes(
+        &self,
+        key: &String,
+        read: &Entry,
+    ) -> impl Iterator<Item = &Entry> {
+        let ends = self
+            .removals(key, read)
+            .map(|it| if it.action == Action::Remove { it.ended_at } else { NEVER });
+        let since = if self.evicts { NEVER } else { ends.max().unwrap_or(0) };
+        let later = self.entries[..read.number].iter().filter(move |it| it.begun_at > since);
+        later.filter(|it| it.action == Action::Append && it.has(key))
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        let times = self.entries.iter().flat_map(|entry| entry.ended_at.to_le_bytes());
+        xxh3_64(&times.collect::<Vec<u8>>())
+    }
+}

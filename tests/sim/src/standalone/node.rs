@@ -1,0 +1,341 @@
+//! The cores of the node, with their mail, their disks and their faults.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::{Instant, Now, WallTime};
+use gridkv_core::account::Effort;
+use gridkv_core::clock::ManualClock;
+use gridkv_core::forward::Mail;
+use gridkv_core::job::Job;
+use gridkv_core::machine::{Core, CoreOutput, Setup};
+use gridkv_core::replies::Replies;
+use gridkv_core::shard::ShardOptions;
+use gridkv_core::shards::Layout;
+use gridkv_storage::disk::{Faults, SimulatedDisk};
+use gridkv_storage::file::FileStorage;
+use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
+
+use super::history::History;
+use crate::report::Report;
+use crate::store;
+use crate::stream::stream;
+
+/// Time between two turns.
+const TURN: Duration = Duration::from_micros(100);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeOptions {
+    seed: u64,
+    pub(super) layout: Layout,
+    pub(super) has_disks: bool,
+    pub(super) evicts: bool,
+    pub(super) has_expiry: bool,
+    pub(super) has_flushes: bool,
+    has_disk_faults: bool,
+    /// Starts of the process with faults.
+    pub(super) life_count: usize,
+    pub(super) client_count: usize,
+    pub(super) group_count: usize,
+    /// Keys that are written once.
+    pub(super) filler_count: usize,
+    cache_bytes_max: u64,
+    /// Most batches on their way from one core to another.
+    mail_count_max: usize,
+    /// What timed work takes, so that transactions pause.
+    clock_step: Duration,
+}
+
+impl NodeOptions {
+    pub(super) fn of(seed: u64) -> Self {
+        let mut rng = stream(seed, "standalone options");
+        let has_disks = rng.u8(..3) > 0;
+        Self {
+            seed,
+            layout: Layout { core_count: rng.usize(1..=4), shard_count: rng.u16(1..=6) },
+            has_disks,
+            evicts: !has_disks && rng.bool(),
+            has_expiry: rng.u8(..3) == 0,
+            has_flushes: rng.u8(..3) == 0,
+            has_disk_faults: has_disks && rng.bool(),
+            life_count: if has_disks { rng.usize(1..=3) } else { 1 },
+            client_count: rng.usize(2..=8),
+            group_count: rng.usize(1..=4),
+            filler_count: [10, 60, 300][rng.usize(..3)],
+            cache_bytes_max: [0, 4 << 10, 1 << 20][rng.usize(..3)],
+            mail_count_max: [1, 1_000][rng.usize(..2)],
+            clock_step: Duration::from_micros([0, 500][rng.usize(..2)]),
+        }
+    }
+}
+
+pub(super) enum Letter {
+    Mail(Mail),
+    Job(Box<dyn Job>),
+    /// The sender has stopped.
+    Stopped,
+}
+
+/// The replies of a connection.
+#[derive(Default)]
+pub(super) struct Socket {
+    pub(super) replies: Replies<(), ()>,
+    /// True from a request for [`CoreOutput::Decided`] to that output.
+    pub(super) is_held: bool,
+    pub(super) is_declined: bool,
+}
+
+pub(super) struct Node {
+    pub(super) options: NodeOptions,
+    /// `None` for one that has stopped.
+    pub(super) cores: Vec<Option<Core>>,
+    pub(super) disks: Vec<SimulatedDisk>,
+    /// By receiver and sender.
+    pub(super) letters: Vec<Vec<VecDeque<Letter>>>,
+    pub(super) sockets: Vec<Socket>,
+    pub(super) now: Now,
+    pub(super) turn_count: u64,
+    pub(super) mail_count: u64,
+    /// The turn in which a client has last got an answer.
+    pub(super) answered_at: u64,
+    pub(super) has_faults: bool,
+    pub(super) is_in_snapshot: bool,
+    pub(super) rng: Rng,
+    pub(super) history: History,
+    pub(super) report: Report,
+}
+
+impl Node {
+    pub(super) fn new(options: NodeOptions) -> Self {
+        let mut rng = stream(options.seed, "standalone node");
+        let disks = (0..options.layout.shard_count).filter(|_| options.has_disks);
+        let mut node = Self {
+            options,
+            cores: Vec::new(),
+            disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
+            letters: Vec::new(),
+            sockets: Vec::new(),
+            now: Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) },
+            turn_count: 0,
+            mail_count: 0,
+            answered_at: 0,
+            has_faults: false,
+            is_in_snapshot: false,
+            rng,
+            history: History::new(options.layout, options.evicts),
+            report: Report::default(),
+        };
+        node.start();
+        node
+    }
+
+    fn start(&mut self) {
+        let layout = self.options.layout;
+        let shards = ShardOptions {
+            token_key: crate::token_key(),
+            durability: Durability::Commit,
+            value_bytes_max: 1 << 20,
+            longest_value: Arc::default(),
+        };
+        let core = |id| {
+            let stores = layout.shards_of(id).map(|index| self.open(index)).collect();
+            let clock =
+                Rc::new(ManualClock { step: self.options.clock_step, ..ManualClock::default() });
+            let (shards, waiting_bytes_max) = (shards.clone(), usize::MAX);
+            Some(Core::new(Setup {
+                id,
+                layout,
+                stores,
+                shards,
+                waiting_bytes_max,
+                clock,
+                replication: None,
+            }))
+        };
+        self.cores = (0..layout.core_count).map(core).collect();
+        let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
+        self.letters = (0..layout.core_count).map(inbox).collect();
+        self.is_in_snapshot = false;
+    }
+
+    fn open(&self, index: u16) -> Box<dyn Storage> {
+        let shard =
+            store::Shard { index, count: self.options.layout.shard_count, has_own_key: false };
+        let options =
+            Options { tombstones: Tombstones::Drop, ..store::options(shard, self.options.seed) };
+        let Some(disk) = self.disks.get(usize::from(index)) else {
+            return Box::new(MemoryStorage::new(&options));
+        };
+        let setup = store::setup(self.options.cache_bytes_max, Durability::Commit);
+        Box::new(
+            FileStorage::open(disk.clone(), setup, &options, self.now.wall)
+                .expect("a store opens after a crash")
+                .0,
+        )
+    }
+
+    /// Ends the faults. The machine crashes and starts again, unless that would only lose a store in memory.
+    pub(super) fn restart(&mut self) {
+        self.has_faults = false;
+        let shards = self.cores.iter().flatten().flat_map(|core| core.shards.iter());
+        self.report.add("evictions", shards.map(|shard| shard.stats().evicted_count).sum());
+        if self.options.has_disks {
+            for disk in &self.disks {
+                disk.crash();
+                disk.set_faults(Faults::NONE);
+            }
+            self.start();
+        }
+    }
+
+    pub(super) fn begin_faults(&mut self) {
+        self.has_faults = true;
+        let shards = self.cores.iter_mut().flatten().flat_map(|core| core.shards.iter_mut());
+        for shard in shards.filter(|_| self.options.evicts) {
+            let bytes =
+                (shard.stats().memory_bytes + 2_000) * u64::from(self.options.layout.shard_count);
+            let policy = [Eviction::Random, Eviction::Lfu, Eviction::Refuse][self.rng.usize(..3)];
+            shard.set_memory_limit(Some(bytes), policy);
+        }
+    }
+
+    pub(super) fn core(&mut self, id: usize) -> &mut Core {
+        self.cores[id].as_mut().expect("the core of a client runs")
+    }
+
+    pub(super) fn any_core(&mut self) -> usize {
+        loop {
+            let id = self.rng.usize(..self.cores.len());
+            if self.cores[id].is_some() {
+                return id;
+            }
+        }
+    }
+
+    /// Chooses a core, and gives it some of its mail. Returns `None` when the machine crashes.
+    pub(super) fn begin_turn(&mut self) -> Option<usize> {
+        self.turn_count += 1;
+        self.now.at = self.now.at + TURN;
+        if self.turn_count.is_multiple_of(10) {
+            self.now.wall = self.now.wall + TURN * 10;
+        }
+        if self.has_faults {
+            self.draw_fault()?;
+        }
+        let (id, wall) = (self.any_core(), self.now.wall);
+        let spent = if self.has_faults && self.rng.u8(..8) == 0 { Effort::TURN } else { 0 };
+        let core = self.core(id);
+        core.shards.set_now(wall);
+        core.effort().renew();
+        core.effort().add(spent);
+        for from in 0..self.cores.len() {
+            while self.rng.u8(..4) > 0
+                && let Some(letter) = self.letters[id][from].pop_front()
+            {
+                self.deliver(from, id, letter);
+            }
+        }
+        Some(id)
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, letter: Letter) {
+        let core = self.core(to);
+        match letter {
+            Letter::Job(job) => core.start(job),
+            Letter::Stopped => core.on_stopped(from),
+            Letter::Mail(Mail::Steps(steps)) => core.take_steps(steps),
+            Letter::Mail(Mail::Requests(mut batch)) => {
+                core.serve(&mut batch);
+                if batch.count() > 0 {
+                    self.letters[to][from].push_front(Letter::Mail(Mail::Requests(batch)));
+                }
+            }
+            Letter::Mail(Mail::Answers(batch)) => {
+                for (slot, part, bytes) in core.take_answers(&batch) {
+                    self.socket(slot.connection).replies.deliver(slot.sequence, part, bytes);
+                }
+            }
+        }
+    }
+
+    pub(super) fn end_turn(&mut self, id: usize) {
+        let now = self.now;
+        if self.options.has_expiry && self.rng.u8(..16) == 0 {
+            self.core(id).collect_expired(now, 16);
+        }
+        self.core(id).turn(now);
+        while let Some(output) = self.core(id).poll_output() {
+            match output {
+                CoreOutput::Part(slot, part, bytes) => {
+                    self.socket(slot.connection).replies.deliver(slot.sequence, part, &bytes);
+                }
+                CoreOutput::Reply(slot, reply) => {
+                    self.socket(slot.connection).replies.deliver_pieces(slot.sequence, vec![reply]);
+                }
+                CoreOutput::Declined(slot, _) => {
+                    self.socket(slot.connection).is_declined = true;
+                    self.socket(slot.connection).replies.deliver_pieces(slot.sequence, Vec::new());
+                }
+                CoreOutput::Decided(connection) => self.socket(connection).is_held = false,
+                CoreOutput::Cluster(_) => unreachable!("the node is in no cluster"),
+            }
+        }
+        self.cores[id].as_mut().expect("the core has its turn").post(|to, mail| {
+            if self.letters[to][id].len() >= self.options.mail_count_max {
+                return Some(mail);
+            }
+            self.mail_count += 1;
+            self.letters[to][id].push_back(Letter::Mail(mail));
+            None
+        });
+        for (_, inbox) in
+            self.cores.iter().zip(&mut self.letters).filter(|(core, _)| core.is_none())
+        {
+            inbox.iter_mut().for_each(VecDeque::clear);
+        }
+    }
+
+    pub(super) fn socket(&mut self, connection: u64) -> &mut Socket {
+        &mut self.sockets[connection as usize]
+    }
+
+    /// Returns `None` for a crash.
+    fn draw_fault(&mut self) -> Option<()> {
+        match self.rng.u32(..20_000) {
+            0..4 if self.options.has_disks => {
+                self.report.count("crashes");
+                return None;
+            }
+            4..6 if self.cores.iter().flatten().count() > 1 => {
+                self.report.count("stopped cores");
+                let id = self.any_core();
+                self.cores[id] = None;
+                self.letters.iter_mut().for_each(|inbox| inbox[id].push_back(Letter::Stopped));
+            }
+            10..30 => {
+                self.report.count("clock jumps");
+                // A clock that goes back revives the expired keys that were not freed yet, as in Redis.
+                let back = if self.options.has_expiry { 0 } else { self.rng.u64(..2_000) };
+                self.now.wall =
+                    WallTime::from_millis(self.now.wall.as_millis() + self.rng.u64(..1_000) - back);
+            }
+            100..160 if self.options.has_disk_faults => {
+                let faults = match self.rng.u8(..10) {
+                    0 | 1 => Faults { slow_operation: 0.1, ..Faults::NONE },
+                    2 | 3 => {
+                        Faults { capacity_bytes: Some(0), copies: self.rng.bool(), ..Faults::NONE }
+                    }
+                    4 => Faults { read_failure: 0.2, ..Faults::NONE },
+                    5 => Faults { sync_failure: 0.05, write_failure: 0.05, ..Faults::NONE },
+                    _ => Faults::NONE,
+                };
+                self.disks[self.rng.usize(..self.disks.len())].set_faults(faults);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}

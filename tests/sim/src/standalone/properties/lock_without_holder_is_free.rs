@@ -1,0 +1,23 @@
+//! When all clients have their answers or have gone with their cores, no key stays locked and nothing waits.
+
+use crate::standalone::node::Node;
+
+const TURN_COUNT_MAX: u64 = 100_000;
+
+pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
+    for _ in 0..TURN_COUNT_MAX {
+        let is_delivered = node.letters.iter().flatten().all(|letters| letters.is_empty());
+        if is_delivered
+            && node
+                .cores
+                .iter()
+                .flatten()
+                .all(|core| core.is_settled() && core.waiting_bytes() == 0)
+        {
+            return;
+        }
+        let Some(core) = node.begin_turn() else { return };
+        node.end_turn(core);
+    }
+    panic!("a lock or a request has outlasted all clients");
+}

@@ -1,0 +1,31 @@
+//! What must hold on one node. A `check` judges one operation, and returns whether there was something to judge.
+
+mod each_request_ends;
+mod lock_without_holder_is_free;
+mod reads_see_what_was_acknowledged;
+mod renamed_key_has_one_name;
+mod replies_leave_in_order;
+mod snapshot_ends_at_its_cut;
+mod transactions_are_isolated_and_whole;
+mod walk_shows_each_lasting_key;
+mod work_is_bounded;
+
+pub(super) use self::each_request_ends::each_request_ends;
+pub(super) use self::lock_without_holder_is_free::lock_without_holder_is_free;
+pub(super) use self::work_is_bounded::work_is_bounded;
+use super::history::History;
+use crate::report::Report;
+
+pub(super) fn check(history: &History, report: &mut Report) {
+    for entry in &history.entries {
+        report.add(
+            "checked: isolation",
+            transactions_are_isolated_and_whole::check(history, entry).into(),
+        );
+        report.add("checked: renames", renamed_key_has_one_name::check(history, entry).into());
+        report.add("checked: reads", reads_see_what_was_acknowledged::check(history, entry).into());
+        report.add("checked: order", replies_leave_in_order::check(history, entry).into());
+        report.add("checked: walks", walk_shows_each_lasting_key::check(history, entry).into());
+        report.add("checked: snapshots", snapshot_ends_at_its_cut::check(history, entry).into());
+    }
+}

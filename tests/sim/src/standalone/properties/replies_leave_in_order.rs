@@ -1,0 +1,16 @@
+//! The requests of a connection are answered in their order, and those on one key also run in it.
+
+use crate::standalone::history::{Entry, History, Verdict};
+
+pub(super) fn check(history: &History, read: &Entry) -> bool {
+    for (key, list) in read.values() {
+        let is_own = |it: &&Entry| it.client == read.client && it.verdict == Verdict::Acknowledged;
+        let writes = || list.iter().map(|number| &history.entries[*number]);
+        assert!(writes().all(|write| write.has(key)), "a read has the reply of another: {read:?}");
+        let own = writes().filter(is_own).chain([read]);
+        assert!(own.is_sorted_by_key(|it| it.number), "a write overtakes a request: {read:?}");
+        let mut earlier = history.lasting_writes(key, read).filter(is_own);
+        assert!(earlier.all(|it| list.contains(&it.number)), "a read overtakes a write: {read:?}");
+    }
+    read.values().next().is_some()
+}

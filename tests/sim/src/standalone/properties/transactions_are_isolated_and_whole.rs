@@ -1,0 +1,32 @@
+//! A read of several keys sees each transaction in all of them or in none, also beside flushes, eviction and expiry.
+
+use crate::standalone::history::{Action, Entry, History, Verdict};
+
+pub(super) fn check(history: &History, read: &Entry) -> bool {
+    if !matches!(&read.action, Action::Read(lists) if lists.len() > 1) {
+        return false;
+    }
+    let shard = |key: &String| history.layout.shard_of(crate::token_of(key.as_bytes()));
+    for (index, (key, list)) in read.values().enumerate() {
+        for (other_key, other_list) in read.values().take(index) {
+            // A transaction without an answer is whole on each shard.
+            let is_whole =
+                |it: &Entry| it.verdict != Verdict::Unknown || shard(key) == shard(other_key);
+            let is_joint = |number: &usize| {
+                history.entries[*number].keys.len() > 1 && is_whole(&history.entries[*number])
+            };
+            let [a, b] = [list, other_list]
+                .map(|list| list.iter().copied().filter(is_joint).collect::<Vec<_>>());
+            let removals: Vec<&Entry> = history.removals(key, read).collect();
+            // A part of a transaction may also have taken the expiry from one key.
+            let is_torn =
+                |it: &Entry| it.action == Action::Append && it.keys.len() > 1 && !is_whole(it);
+            let expires_alone = removals.iter().any(|it| it.action == Action::AppendExpiring)
+                && history.entries.iter().any(is_torn);
+            let goes_alone = history.evicts || expires_alone || !removals.into_iter().all(is_whole);
+            let is_same = a == b || (goes_alone && (a.ends_with(&b) || b.ends_with(&a)));
+            assert!(is_same, "a read sees a part of a transaction: {read:?}");
+        }
+    }
+    true
+}

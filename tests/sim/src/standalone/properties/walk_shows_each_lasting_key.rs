@@ -1,0 +1,11 @@
+//! A walk shows each key once that was there all the time, and no key twice.
+
+use crate::standalone::history::{Action, Entry, History};
+
+pub(super) fn check(history: &History, walk: &Entry) -> bool {
+    let Action::Walk(counts) = &walk.action else { return false };
+    let may_be_gone = history.evicts || history.removals(&walk.keys[0], walk).next().is_some();
+    let is_right = |count: &usize| *count == 1 || (*count == 0 && may_be_gone);
+    assert!(counts.iter().all(is_right), "a walk misses or repeats a key: {walk:?}");
+    !may_be_gone
+}

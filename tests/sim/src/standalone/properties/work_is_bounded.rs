@@ -1,0 +1,63 @@
+//! A request for n keys costs at most a multiple of n in reads, lookups and turns, and few messages.
+
+use gridkv_core::resp::Value;
+
+use crate::standalone::connection::Connection;
+use crate::standalone::node::Node;
+use crate::standalone::workload::{filler, filler_value};
+use crate::standalone::{SharedNode, serve};
+
+/// Reads of disks, lookups in stores, turns, and batches between cores.
+fn costs(node: &Node) -> [u64; 4] {
+    let stats =
+        node.cores.iter().flatten().flat_map(|core| core.shards.iter()).map(|it| it.stats());
+    let lookups = stats.map(|it| it.hit_count + it.miss_count).sum();
+    [
+        node.disks.iter().map(|disk| disk.counts().read_count).sum(),
+        lookups,
+        node.turn_count,
+        node.mail_count,
+    ]
+}
+
+/// Lets some clients read all keys in one way, at the same time, on a node that does nothing else.
+pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
+    let (options, before) = (node.borrow().options, costs(&node.borrow()));
+    let kind = ["MULTI", "MGET", "walk"][node.borrow_mut().rng.usize(..3)];
+    let client_count = node.borrow_mut().rng.usize(1..=2);
+    let keys = || (0..options.filler_count).map(filler);
+    serve(node, client_count, async |client: Connection| {
+        let reply = match kind {
+            "MULTI" => Some(
+                client
+                    .exec(&keys().map(|key| format!("GET {key}")).collect::<Vec<_>>(), Vec::new())
+                    .await,
+            ),
+            "MGET" => {
+                client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" ")), None).await
+            }
+            _ => return client.walk().await,
+        };
+        let values = (0..options.filler_count).map(|it| Value::Bulk(filler_value(it).into()));
+        assert!(reply == Some(Value::Array(values.collect())), "{kind} finds other values");
+    });
+    let node = &mut *node.borrow_mut();
+    let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
+    // Records that were read one after the other would take several turns each.
+    let turn_count = if kind == "walk" { 400 + 4 * key_count } else { 200 + key_count };
+    let bounds = [
+        ("reads", 30 + 2 * key_count),
+        ("lookups", 3 * key_count),
+        ("turns", core_count * turn_count),
+        ("batches", 3 * core_count),
+    ];
+    for (((what, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
+        let cost = (after - before) / client_count as u64;
+        node.report
+            .raise(&format!("most {what} of {kind}, in percent of the bound"), cost * 100 / bound);
+        assert!(
+            cost <= bound,
+            "a request costs too many {what}: {cost} for {kind} of {key_count} keys"
+        );
+    }
+}

@@ -1,0 +1,362 @@
+//! The operations of clients. The keys of a *group* are written and read together, and also one by one.
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::{Timestamp, Token};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::error::Error;
+use gridkv_core::job::{self, About, Copies};
+use gridkv_core::resp::Value;
+use gridkv_core::shard::{Key, Shard};
+use gridkv_core::shards::{Shards, roll_logs};
+use gridkv_core::transaction::Watch;
+use gridkv_core::walk;
+use gridkv_storage::file::read_copies;
+
+use super::connection::Connection;
+use super::history::{Action, List, Verdict};
+use crate::backup::copy_files;
+use crate::{store, token_of};
+
+/// Operations of one client.
+const OPERATION_COUNT: usize = 25;
+
+// With tabs, since spaces end the words of a line.
+const APPEND_ALL: &str =
+    "for\t_,key\tin\tipairs(KEYS)do\tredis.call('append',key,ARGV[1])end\treturn\t1";
+const READ_ALL: &str = "return\tredis.call('mget',unpack(KEYS))";
+
+fn group(number: usize) -> Vec<String> {
+    (0..2 + number % 3).map(|member| format!("group-{number}-{member}")).collect()
+}
+
+/// A key that is written once.
+pub(super) fn filler(number: usize) -> String {
+    format!("filler-{number}")
+}
+
+pub(super) fn filler_value(number: usize) -> String {
+    format!("{number:0200}")
+}
+
+fn each(keys: &[String], line: impl Fn(&str) -> String) -> Vec<String> {
+    keys.iter().map(|key| line(key)).collect()
+}
+
+fn list_of(value: &[u8]) -> List {
+    let numbers = std::str::from_utf8(value).expect("values are text").split_terminator(',');
+    numbers.map(|number| number.parse().expect("a value is a list")).collect()
+}
+
+/// The lists in a reply; `None` if it has an error.
+fn lists_in(reply: &Value) -> Option<Vec<List>> {
+    match reply {
+        Value::Null => Some(vec![List::new()]),
+        Value::Bulk(value) => Some(vec![list_of(value)]),
+        Value::Array(values) => {
+            Some(values.iter().map(lists_in).collect::<Option<Vec<_>>>()?.concat())
+        }
+        Value::Error(_) => None,
+        other => panic!("a read has the reply of another request: {other:?}"),
+    }
+}
+
+pub(super) async fn load(client: Connection) {
+    let fillers = 0..client.node().options.filler_count;
+    let lines = fillers.map(|it| format!("SET {} {}", filler(it), filler_value(it)));
+    let replies =
+        client.pipeline(&lines.chain(["SET left 1".to_owned()]).collect::<Vec<_>>()).await;
+    assert!(replies.iter().all(|reply| matches!(reply, Value::Simple(_))), "{replies:?}");
+}
+
+pub(super) async fn read_all(client: Connection) {
+    let group_count = client.node().options.group_count;
+    for number in 0..group_count {
+        client.read(&group(number)).await;
+    }
+    client.walk().await;
+}
+
+pub(super) async fn client(client: Connection) {
+    let options = client.node().options;
+    for _ in 0..OPERATION_COUNT {
+        let keys = &group(client.draw(options.group_count));
+        match client.draw(100) {
+            0..25 => client.append(keys).await,
+            25..45 => client.one_by_one(keys).await,
+            45..52 => client.append_watched(keys).await,
+            52..57 => client.append_in_closure(&keys[client.draw(keys.len())]).await,
+            57..65 => client.rename().await,
+            65..67 => client.walk().await,
+            67..69 if options.has_disks => client.snapshot(keys).await,
+            69..71 if options.has_flushes => {
+                let number = client.begin(&[], Action::Remove);
+                client.end(number, &client.flush().await);
+            }
+            71..73 => {
+                let number = client.begin(keys, Action::Remove);
+                client.end(
+                    number,
+                    &client.exec(&[format!("DEL {}", keys.join(" "))], Vec::new()).await,
+                );
+            }
+            73..80 if options.has_expiry => client.append_expiring(keys).await,
+            // Fills caches, logs and memory.
+            80..83 => drop(
+                client.pipeline(&[format!("SET ballast-{} {:03000}", client.draw(8), 0)]).await,
+            ),
+            _ => client.read(keys).await,
+        }
+    }
+}
+
+impl Connection {
+    fn draw(&self, count: usize) -> usize {
+        self.node().rng.usize(..count)
+    }
+
+    fn core_of(&self, token: Token) -> usize {
+        self.node().options.layout.core_of(token)
+    }
+
+    fn begin(&self, keys: &[String], action: Action) -> usize {
+        self.node().history.begin(self.id, keys, action)
+    }
+
+    /// Ends a write.
+    fn end(&self, number: usize, reply: &Value) {
+        let (verdict, event) = match reply {
+            Value::Error(text) => {
+                let code = String::from_utf8_lossy(
+                    text.split(|it| *it == b' ').next().unwrap_or_default(),
+                );
+                (
+                    if code == "UNKNOWN" { Verdict::Unknown } else { Verdict::Refused },
+                    format!("errors: {code}"),
+                )
+            }
+            Value::Null => (Verdict::Refused, "aborts by WATCH".to_owned()),
+            _ => (Verdict::Acknowledged, "writes".to_owned()),
+        };
+        self.node().report.count(&event);
+        self.node().history.end(number, verdict);
+    }
+
+    fn end_read(&self, number: usize, reply: &Value) -> Option<Vec<List>> {
+        lists_in(reply)
+            .inspect(|lists| self.node().history.found(number, Action::Read(lists.clone())))
+    }
+
+    async fn command(&self, line: String) -> Value {
+        self.atomic(&line, None).await.expect("only reads with a bound are declined")
+    }
+
+    async fn append(&self, keys: &[String]) {
+        let number = self.begin(keys, Action::Append);
+        let reply = match self.draw(3) {
+            0 => {
+                self.command(format!(
+                    "EVAL {APPEND_ALL} {} {} {number},",
+                    keys.len(),
+                    keys.join(" ")
+                ))
+                .await
+            }
+            kind => {
+                let mut lines = each(keys, |key| format!("APPEND {key} {number},"));
+                if kind == 1 {
+                    lines.extend([
+                        format!("RENAME {} spare", keys[0]),
+                        format!("RENAME spare {}", keys[0]),
+                    ]);
+                }
+                self.exec(&lines, Vec::new()).await
+            }
+        };
+        self.end(number, &reply);
+    }
+
+    async fn append_expiring(&self, keys: &[String]) {
+        let (number, millis) = (self.begin(keys, Action::AppendExpiring), 1 + self.draw(10));
+        let appends = each(keys, |key| format!("APPEND {key} {number},"));
+        let lines = [appends, each(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
+        self.end(number, &self.exec(&lines, Vec::new()).await);
+    }
+
+    /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the longer values.
+    async fn append_watched(&self, keys: &[String]) {
+        let mut watches = Vec::new();
+        for key in keys {
+            let (token, name) = (token_of(key.as_bytes()), key.clone());
+            let (job, answer) = job::repeatable(move |shards| {
+                shards.of(token).version_of(Key { bytes: name.as_bytes(), token })
+            });
+            let Ok(version) = self.call(self.core_of(token), job, answer).await else { return };
+            watches.push(Watch { key: key.clone().into(), version });
+        }
+        let Some(lists) = lists_in(&self.command(format!("MGET {}", keys.join(" "))).await) else {
+            return;
+        };
+        // WATCH does not notice a key that comes and goes again.
+        if watches
+            .iter()
+            .zip(&lists)
+            .any(|(watch, list)| watch.version.is_none() != list.is_empty())
+        {
+            return;
+        }
+        let number = self.begin(keys, Action::Append);
+        let text = |list: &List| {
+            list.iter().chain([&number]).map(|it| format!("{it},")).collect::<String>()
+        };
+        let lines = keys.iter().zip(&lists).map(|(key, list)| format!("SET {key} {}", text(list)));
+        self.end(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
+    }
+
+    /// Appends as `Handle::transaction` does: the core does not know which keys the closure uses.
+    async fn append_in_closure(&self, key: &str) {
+        let key = key.to_owned();
+        let (number, token) =
+            (self.begin(std::slice::from_ref(&key), Action::Append), token_of(key.as_bytes()));
+        let append =
+            move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
+        let work = move |shards: &mut Shards| shards.of(token).transaction(&append);
+        let (job, answer) = job::repeatable_about(
+            About::ANYTHING,
+            Some(token.slot().first()),
+            work,
+            Copies::default(),
+        );
+        let refusal = |error: Error| Value::Error(Failure::from(error).to_string().into());
+        self.end(
+            number,
+            &self
+                .call(self.core_of(token), job, answer)
+                .await
+                .map_or_else(refusal, |_| Value::Integer(1)),
+        );
+    }
+
+    /// A pipeline of writes and reads of single keys.
+    async fn one_by_one(&self, keys: &[String]) {
+        let (mut numbers, mut lines) = (Vec::new(), Vec::new());
+        for _ in 0..=self.draw(6) {
+            let (key, is_write) = (&keys[self.draw(keys.len())..][..1], self.draw(2) == 0);
+            let number =
+                self.begin(key, if is_write { Action::Append } else { Action::Read(Vec::new()) });
+            lines.push(if is_write {
+                format!("APPEND {} {number},", key[0])
+            } else {
+                format!("GET {}", key[0])
+            });
+            numbers.push((number, is_write));
+        }
+        for ((number, is_write), reply) in numbers.into_iter().zip(self.pipeline(&lines).await) {
+            if is_write { self.end(number, &reply) } else { drop(self.end_read(number, &reply)) }
+        }
+    }
+
+    async fn read(&self, keys: &[String]) {
+        let (number, all) = (self.begin(keys, Action::Read(Vec::new())), keys.join(" "));
+        let reply = match self.draw(3) {
+            0 => self.atomic(&format!("MGET {all}"), Some(self.draw(1_000))).await,
+            1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
+            _ => Some(self.exec(&each(keys, |key| format!("GET {key}")), Vec::new()).await),
+        };
+        reply.and_then(|reply| self.end_read(number, &reply));
+    }
+
+    /// Moves one value between two keys, and counts them.
+    async fn rename(&self) {
+        let mut keys = ["left", "right"].map(str::to_owned);
+        keys.rotate_left(self.draw(2));
+        let number = self.begin(&keys, Action::Rename);
+        self.end(number, &self.command(format!("RENAME {}", keys.join(" "))).await);
+        let number = self.begin(&keys, Action::Read(Vec::new()));
+        if let Value::Integer(count) = self.command("EXISTS left right".to_owned()).await {
+            self.node().history.found(number, Action::Count(count));
+        }
+    }
+
+    /// The steps of `SCAN` and `KEYS`.
+    pub(super) async fn walk(&self) {
+        let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
+        let mut counts = vec![0; self.node().options.filler_count];
+        let (mut next, budget) = (Some(Token::MIN), [10, 256][self.draw(2)]);
+        while let Some(from) = next {
+            let (job, answer) = job::step(move |shards| {
+                walk::by_token(shards, from, budget, |key| key.starts_with(b"filler-"))
+            });
+            let Ok((keys, after)) = self.call(self.core_of(from), job, answer).await else {
+                return;
+            };
+            keys.iter().for_each(|key| counts[list_of(&key["filler-".len()..])[0]] += 1);
+            next = after;
+        }
+        self.node().history.found(number, Action::Walk(counts));
+    }
+
+    fn on_all_shards<T>(&self, work: fn(&mut Shard) -> T) -> Vec<T> {
+        self.node()
+            .cores
+            .iter_mut()
+            .flatten()
+            .flat_map(|core| core.shards.iter_mut())
+            .map(work)
+            .collect()
+    }
+
+    /// Takes a snapshot in the steps of a node, and restores it.
+    async fn snapshot(&self, keys: &[String]) {
+        if std::mem::replace(&mut self.node().is_in_snapshot, true) {
+            return;
+        }
+        let number = self.begin(keys, Action::Read(Vec::new()));
+        let latest = self.on_all_shards(Shard::pin).into_iter().max().unwrap_or_default();
+        let cut = Timestamp::last_of(self.node().now.wall.max(latest.wall()));
+        let limit = self.node().turn_count + 200;
+        self.until(|node| (node.now.wall > cut.wall() || node.turn_count > limit).then_some(()))
+            .await;
+        self.node().cores.iter_mut().flatten().for_each(|core| core.pass(cut));
+        self.node().history.end(number, Verdict::Acknowledged);
+        if let Some(mut records) = self.restore(cut).await {
+            let lists =
+                keys.iter().map(|key| list_of(&records.remove(key.as_bytes()).unwrap_or_default()));
+            self.node().history.entries[number].action = Action::Restore(lists.collect());
+        }
+        self.on_all_shards(Shard::unpin);
+        self.node().is_in_snapshot = false;
+    }
+
+    async fn restore(&self, cut: Timestamp) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
+        let (layout, mut copies) = (self.node().options.layout, Vec::new());
+        for core in 0..layout.core_count {
+            let (job, answer) = job::repeatable(roll_logs());
+            let files = self.call(core, job, answer).await.ok()?.files?;
+            for (index, names) in layout.shards_of(core).zip(files) {
+                let shard = store::Shard { index, count: layout.shard_count, has_own_key: false };
+                copies.push(store::copy(
+                    shard,
+                    copy_files(&self.node().disks[usize::from(index)], &names),
+                ));
+            }
+        }
+        let mut records = BTreeMap::new();
+        // One by one, since they are no copies of each other.
+        for shard in copies.chunks(1) {
+            let restored = read_copies(shard, cut, &mut |mutation| {
+                if mutation.expires_at.is_none_or(|at| at > cut.wall()) {
+                    records
+                        .insert(mutation.key.to_vec(), mutation.value.unwrap_or_default().to_vec());
+                }
+            });
+            let restored = restored.expect("a snapshot can be read");
+            assert_eq!(
+                (restored.damaged_count, restored.missing_count),
+                (0, 0),
+                "a snapshot is sound"
+            );
+        }
+        Some(records)
+    }
+}
