@@ -25,7 +25,6 @@
 
 mod lock;
 mod manifest;
-mod old;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -42,7 +41,6 @@ use rustix::io::Errno;
 use crate::disk::BLOCK_BYTES;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
-pub use old::OldDirectory;
 use snapshot::SNAPSHOT;
 pub use snapshot::{Contents, NameError, Part, SnapshotName, SnapshotNote};
 
@@ -110,23 +108,11 @@ pub enum DirectoryError {
         /// Id of that process, if it is known.
         process: Option<u32>,
     },
-    /// The directory has a newer format than this program knows.
+    /// Another version of GridKV made the directory, in a format that this one does not read.
     #[error(
-        "{} was made by a newer GridKV: format {found}, this program reads {FORMAT}; use a program \
-         as new as that", path.display()
+        "{} has format {found}; this program reads {FORMAT}: use the program that wrote it", path.display()
     )]
     Format {
-        /// Path of the directory.
-        path: PathBuf,
-        /// The format of the directory.
-        found: u64,
-    },
-    /// The directory has an older format.
-    #[error(
-        "{} was made by an older GridKV: format {found}, this program opens {FORMAT}; move it with \
-         `gridkv restore --from {} --data NEW`", path.display(), path.display()
-    )]
-    OldFormat {
         /// Path of the directory.
         path: PathBuf,
         /// The format of the directory.

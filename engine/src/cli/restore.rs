@@ -12,23 +12,19 @@ use clap::{ArgAction, ArgMatches, Command};
 use gridkv::{Config, Timestamp};
 use gridkv_cluster::TokenKey;
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_storage::directory::{Directory, DirectoryError, New, OldDirectory, Part};
+use gridkv_storage::directory::{Directory, New, Part};
 use gridkv_storage::disk::probe;
-use gridkv_storage::file::{Restored, restore, restore_old};
+use gridkv_storage::file::{Restored, restore};
 
 use super::{describe, flag, human, required, say};
 
 pub(super) fn command() -> Command {
     Command::new("restore")
-        .about("makes a data directory of a snapshot, or of a directory of an older version")
+        .about("makes a data directory from a snapshot")
         .arg(
-            flag(
-                "from",
-                "SNAPSHOT",
-                "the snapshot, or the older version's directory; of a cluster those of all members",
-            )
-            .required(true)
-            .action(ArgAction::Append),
+            flag("from", "SNAPSHOT", "the snapshot; for a cluster, repeat it for each member's")
+                .required(true)
+                .action(ArgAction::Append),
         )
         .arg(flag("data", "DIR", "the new directory; it must not be there").required(true))
         .arg(
@@ -62,21 +58,14 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-/// The data to restore from.
-enum Source {
-    /// A snapshot, or those of several members of a cluster, taken together.
-    Snapshots(Vec<Directory>, Timestamp),
-    /// A directory or a snapshot that an older GridKV has made.
-    Old(OldDirectory),
+/// A snapshot, or those of several members of a cluster, taken together.
+struct Source {
+    snapshots: Vec<Directory>,
+    cut: Timestamp,
 }
 
 impl Source {
     fn open_all(paths: &[&String], is_partial: bool) -> Result<Self, String> {
-        if let [path] = paths
-            && let Err(refused) = Directory::open_snapshot(Path::new(path))
-        {
-            return Self::open_old(Path::new(path), &refused);
-        }
         let open = |path: &&String| Directory::open_snapshot(Path::new(path));
         let opened: Result<Vec<_>, _> = paths.iter().map(open).collect();
         let opened = opened.map_err(|error| describe(&error))?;
@@ -96,26 +85,7 @@ impl Source {
         if !gaps.members.is_empty() {
             say(&gaps.to_string());
         }
-        Ok(Self::Snapshots(opened.into_iter().map(|(snapshot, _)| snapshot).collect(), cut))
-    }
-
-    /// Opens what an older GridKV has made, and is `refused` as a snapshot.
-    fn open_old(path: &Path, refused: &DirectoryError) -> Result<Self, String> {
-        match OldDirectory::open(path) {
-            Ok(old) => Ok(Self::Old(old)),
-            // A directory in the current format can be used as it is.
-            Err(DirectoryError::Format { .. } | DirectoryError::Absent { .. }) => {
-                Err(describe(refused))
-            }
-            Err(error) => Err(describe(&error)),
-        }
-    }
-
-    fn shard_count(&self) -> u16 {
-        match self {
-            Self::Snapshots(all, _) => all[0].shard_count(),
-            Self::Old(old) => old.shard_count(),
-        }
+        Ok(Self { snapshots: opened.into_iter().map(|(snapshot, _)| snapshot).collect(), cut })
     }
 }
 
@@ -199,13 +169,10 @@ fn shape(matches: &ArgMatches, source: &Source) -> Result<New, String> {
         }
     }
     let is_given = matches.get_one::<String>("segment").is_some();
-    let segment_bytes = match source {
-        Source::Snapshots(all, _) if !is_given => all[0].segment_bytes(),
-        // An old directory may have larger segments than are allowed now.
-        Source::Snapshots(..) | Source::Old(_) => config.segment,
-    };
+    let first = &source.snapshots[0];
+    let segment_bytes = if is_given { config.segment } else { first.segment_bytes() };
     Ok(New {
-        shard_count: config.shards.unwrap_or_else(|| source.shard_count()),
+        shard_count: config.shards.unwrap_or_else(|| first.shard_count()),
         segment_bytes,
         token_secret: secret(),
     })
@@ -221,11 +188,7 @@ fn fill(source: &Source, partial: &Path, new: &New) -> Result<Restored, String> 
     let directory = Directory::create(partial, new).map_err(|error| describe(&error))?;
     let unwritable = |error| format!("cannot write to {}: {error}", partial.display());
     let method = probe(partial).map_err(unwritable)?.method;
-    let restored = match source {
-        Source::Snapshots(all, cut) => restore(all, *cut, &directory, method),
-        Source::Old(old) => restore_old(old, &directory, method),
-    };
-    restored.map_err(|error| describe(&error))
+    restore(&source.snapshots, source.cut, &directory, method).map_err(|error| describe(&error))
 }
 
 /// The temporary name of the directory.

@@ -31,8 +31,6 @@ use super::{DirectoryError, New, is_segment_size};
 
 /// The format of directories that this program creates and reads.
 pub(super) const FORMAT: u64 = 2;
-/// The format before it, with tokens without a secret, and another log.
-pub(super) const FORMAT_OLD: u64 = 1;
 
 const SUM: &str = "# xxh3 = ";
 const SUM_DIGITS: usize = 16;
@@ -48,25 +46,6 @@ pub(super) struct Manifest {
     pub(super) token_secret: Secret,
     pub(super) id: String,
     created_ms: u64,
-}
-
-/// The settings of a directory of the old format that are still needed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OldManifest {
-    format: u64,
-    pub(super) shards: u16,
-    segment_bytes: u32,
-    hash_seed: Hex,
-    id: String,
-    created_ms: u64,
-}
-
-impl OldManifest {
-    /// Parses a manifest file.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, Flaw> {
-        unseal(bytes, FORMAT_OLD)
-    }
 }
 
 /// Sixteen bytes as 32 hexadecimal digits.
@@ -170,9 +149,6 @@ impl Flaw {
     /// The error for the file `name` in `directory`.
     pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {
         match self {
-            Self::Format(found) if found < FORMAT => {
-                DirectoryError::OldFormat { path: directory.to_owned(), found }
-            }
             Self::Format(found) => DirectoryError::Format { path: directory.to_owned(), found },
             Self::Damage(reason) => DirectoryError::Damaged { path: name.to_owned(), reason },
         }

@@ -257,14 +257,6 @@ impl Directory {
         Ok((Self::check(path, manifest, None)?, note))
     }
 
-    /// The timestamp of the snapshot in a directory.
-    pub(super) fn snapshot_cut(path: &Path) -> Result<Timestamp, DirectoryError> {
-        let name = path.join(SNAPSHOT);
-        let text = std::fs::read(&name).map_err(io("read", &name))?;
-        let list = List::parse(&text).map_err(|flaw| flaw.of(path, &name))?;
-        Ok(Timestamp(list.cut.0))
-    }
-
     /// True when the files of a directory mark it as a snapshot.
     #[must_use]
     pub fn is_snapshot(path: &Path) -> bool {

@@ -119,7 +119,7 @@ fn a_directory_of_the_future_is_refused() {
     let body = "format = 7\nwhatever = true\n";
     let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
     std::fs::write(path.join(MANIFEST), format!("{body}# xxh3 = {sum:016x}\n")).unwrap();
-    let expected = "was made by a newer GridKV: format 7, this program reads 2";
+    let expected = "has format 7; this program reads 2";
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
         let message = refusal(refused);
         assert!(message.contains(expected), "{message}");

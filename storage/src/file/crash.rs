@@ -441,11 +441,9 @@ impl Run {
         let (store, recovered) = match opened {
             Ok(opened) => opened,
             // The damage hit the number of the format, or a blank file that was being created.
-            Err(
-                OpenFailure::UnknownFormat { .. }
-                | OpenFailure::OldFormat { .. }
-                | OpenFailure::Size { .. },
-            ) if is_flipped => return self.start_over(),
+            Err(OpenFailure::UnknownFormat { .. } | OpenFailure::Size { .. }) if is_flipped => {
+                return self.start_over();
+            }
             Err(error) => panic!("{error}: {:?}", std::error::Error::source(&error)),
         };
         self.store = store;

@@ -26,17 +26,6 @@ pub enum OpenFailure {
         /// The format of the file.
         format: u32,
     },
-    /// The file has an older format.
-    #[error(
-        "{file} has format {format}; this program opens {FORMAT}: move the directory with \
-         `gridkv restore --from OLD --data NEW`"
-    )]
-    OldFormat {
-        /// Name of the file.
-        file: String,
-        /// The format of the file.
-        format: u32,
-    },
     /// The size of log files is not valid: the index could not address their records.
     #[error(
         "a log's files have a power of two of bytes, {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}, not {bytes}"

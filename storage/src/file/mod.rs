@@ -49,7 +49,6 @@ pub(crate) mod format;
 pub(crate) mod index;
 mod log;
 mod offline;
-mod old;
 mod reads;
 mod recover;
 mod scan;
@@ -79,7 +78,6 @@ use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
     OfflineError, Restored, ShardCopy, ShardReport, check_shard, read_copies, restore,
 };
-pub use self::old::restore_old;
 use self::reads::Reads;
 pub use self::recover::{Damage, Recovered};
 use self::scrub::Scrub;

@@ -4,8 +4,8 @@ use gridkv_cluster::Version;
 
 use super::failure::OpenFailure;
 use super::format::{
-    DATA_START, FORMAT, FirstBlock, HEADER_COUNT, SEGMENT_BYTES_MIN, SegmentHeader, SegmentId,
-    Trailer, first_block, read_trailer,
+    DATA_START, FirstBlock, HEADER_COUNT, SEGMENT_BYTES_MIN, SegmentHeader, SegmentId, Trailer,
+    first_block, read_trailer,
 };
 use super::log::{File, State};
 use super::recover::{Damage, ONE_HEADER};
@@ -123,9 +123,6 @@ impl Survey {
         let size = u32::try_from(bytes).unwrap_or(u32::MAX);
         let is_half = matches!(head, Head::Half(_));
         let (state, header) = match head {
-            Head::Unknown(format) if format < FORMAT => {
-                return Err(OpenFailure::OldFormat { file: name, format });
-            }
             Head::Unknown(format) => return Err(OpenFailure::UnknownFormat { file: name, format }),
             // The creation of the file was interrupted.
             Head::Blank if !is_size => (State::Leaving, None),

@@ -86,7 +86,7 @@ fn dump(disk: &SimulatedDisk) -> String {
 }
 
 /// A disk with the files of a format's fixture.
-pub(in crate::file) fn fixture(format: u32) -> SimulatedDisk {
+fn fixture(format: u32) -> SimulatedDisk {
     let text = std::fs::read_to_string(path(format)).expect("the fixture is checked in");
     restore_dump(&text)
 }

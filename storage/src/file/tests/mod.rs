@@ -15,8 +15,6 @@ mod shortage;
 mod tombstones;
 mod walks;
 
-pub(super) use self::format::fixture;
-
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
