@@ -126,7 +126,7 @@ fn commands_over_many_keys_wait_for_those_on_disk() {
         assert_eq!(client.call(&words("DEL")), Value::Integer(600));
         assert_eq!(client.call(&words("DEL")), Value::Integer(0));
         assert_eq!(control.reads().len(), 300, "only values that are asked for are read");
-        assert_eq!(control.released_count(), shape.shards.into(), "each shard is asked once");
+        assert_eq!(control.released_count(), usize::from(shape.shards), "each shard is asked once");
         node.stop();
     }
 }
