@@ -31,8 +31,7 @@ pub enum Call {
     Snapshot { name: String, cut: u64 },
     /// Is the snapshot with this name taken, and at which path?
     SnapshotTaken(String),
-    /// Return about `budget` live keys from `first` on and before `end`, in the order of their bytes. Only for nodes
-    /// of [`VERSION_RANGE`](super::VERSION_RANGE).
+    /// Return about `budget` live keys from `first` on and before `end`, in the order of their bytes.
     Range { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
     /// Say how you are. Only for nodes of [`VERSION_REPORTS`](super::VERSION_REPORTS).
     Report,

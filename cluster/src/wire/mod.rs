@@ -27,7 +27,7 @@
 //!
 //! - The bytes of an existing message never change: `samples.txt` has one of each, and a test compares them.
 //! - A new message goes to the end of its enum, with a new [`VERSION`] as the first that knows it:
-//!   see [`Request::since`](crate::topology::agreement::Request::since).
+//!   see [`VERSION_REPORTS`].
 //! - When upgrades from the oldest version are no longer supported, raise [`VERSION_MIN`] and delete
 //!   the code that only such nodes need. Nodes without a common version refuse each other with a
 //!   clear message, since the versions come first on every connection.
@@ -51,13 +51,7 @@ mod samples;
 pub const VERSION: u16 = 14;
 
 /// The oldest one that it speaks.
-pub const VERSION_MIN: u16 = 10;
-
-/// The first version whose nodes tell each other what they have filled: see `topology/agreement/filling.rs`.
-pub(crate) const VERSION_FILLED: u16 = 11;
-
-/// The first version whose nodes walk over keys in order: see [`call::Call::Range`].
-pub const VERSION_RANGE: u16 = 12;
+pub const VERSION_MIN: u16 = 12;
 
 /// The first version whose nodes keep a slot's copies in different zones while it moves. All nodes must take the same
 /// steps: see [`layout`](crate::topology).
@@ -68,8 +62,6 @@ pub(crate) const VERSION_LOSS: u16 = 13;
 
 /// The first version whose nodes ask each other how they are: see [`call::Call::Report`].
 pub const VERSION_REPORTS: u16 = 14;
-
-const _: () = assert!(VERSION_MIN <= VERSION_FILLED && VERSION_FILLED <= VERSION);
 
 /// The bytes are malformed: the text says how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -10,7 +10,6 @@ use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::topology::placement::Placement;
-use gridkv_cluster::wire::VERSION_RANGE;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
@@ -62,9 +61,6 @@ pub(super) async fn step_range(
     budget: usize,
 ) -> Result<Option<(Keys, Option<Vec<u8>>)>, Error> {
     let told = handle.told().await?;
-    if told.topology.version < VERSION_RANGE {
-        return Ok(None);
-    }
     let KeyRange { first, end } = range.clone();
     let call = Call::Range { first, end, budget: u32::try_from(budget).unwrap_or(u32::MAX) };
     let (asked, mut is_ordered) = (told.alive.iter().copied().collect(), true);

@@ -261,7 +261,7 @@ impl World {
         }
         let (sender, source) =
             (Sender::Proven(self.nodes[from].id(from)), self.nodes[from].address);
-        let Node { process: Some(process), version, .. } = &mut self.nodes[to] else { return };
+        let Some(process) = &mut self.nodes[to].process else { return };
         match control {
             Control::Exchange(bytes) => {
                 self.trace.note(self.now, [2, to as u64, xxh3_64(bytes)]);
@@ -270,7 +270,6 @@ impl World {
             Control::Request(bytes) => {
                 self.trace.note(self.now, [3, to as u64, xxh3_64(bytes)]);
                 let request = Request::decode(bytes).expect("it was encoded here");
-                assert!(request.since() <= *version, "n{to} cannot read {request:?}");
                 self.trace.say(self.now, || format!("n{to} <- n{from} {request:?}"));
                 if let Request::Accept { base, .. } = &request {
                     self.watch.voted.extend([from, to].map(|node| (base.epoch + 1, node)));

@@ -2,8 +2,7 @@
 //! member proposes them together.
 //!
 //! A member that has filled slots tells one voter, the same as all others do, and also keeps the
-//! change as a wish. If that voter is gone, the member proposes the change itself. So do all members
-//! while one of them does not know that request ([`VERSION_FILLED`]).
+//! change as a wish. If that voter is gone, the member proposes the change itself.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +13,6 @@ use crate::model::NodeId;
 use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
-use crate::wire::VERSION_FILLED;
 
 /// Time for which filled slots are collected before they are proposed.
 pub(super) const GATHER: Duration = Duration::from_millis(100);
@@ -79,7 +77,7 @@ impl Agreement {
         };
         let Some(current) = &self.kept.current else { return GATHER };
         let own = self.own.member.id;
-        let is_gatherer = self.gatherer().is_none() && current.version >= VERSION_FILLED;
+        let is_gatherer = self.gatherer().is_none();
         if is_gatherer || filled.iter().any(|(id, _)| *id != own) {
             return GATHER;
         }
@@ -93,7 +91,7 @@ impl Agreement {
         let voters: Vec<NodeId> = current.voters().collect();
         let at = current.epoch % voters.len() as u64;
         let member = current.by_node(voters[at as usize])?;
-        let is_another = member.id != self.own.member.id && current.version >= VERSION_FILLED;
+        let is_another = member.id != self.own.member.id;
         (is_another && current.filler_count() > 1).then(|| self.address_of(member))
     }
 }

@@ -8,7 +8,6 @@ use crate::identity::{PublicKey, Sender};
 use crate::model::MemberId;
 use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
 use crate::topology::{Change, DecodeError, Member, NAME_BYTES_MAX, Refusal};
-use crate::wire::{VERSION_FILLED, VERSION_MIN};
 
 /// A request to another node. Every request has one [`Answer`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -119,15 +118,6 @@ macro_rules! bytes_of {
 bytes_of!(Request, Answer);
 
 impl Request {
-    /// The version of the protocol since which nodes know it.
-    #[must_use]
-    pub const fn since(&self) -> u16 {
-        match self {
-            Self::Filled(_) => VERSION_FILLED,
-            _ => VERSION_MIN,
-        }
-    }
-
     /// True unless the request speaks for another node than its sender. Nodes propose changes, ask to
     /// join, and report what they have filled for themselves only.
     #[must_use]
