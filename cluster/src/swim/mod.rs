@@ -57,7 +57,6 @@ mod packet;
 mod probe;
 mod roster;
 mod rumors;
-pub mod simulation;
 mod suspicion;
 mod twin;
 

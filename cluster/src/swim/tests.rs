@@ -1,7 +1,6 @@
-//! One machine with hand-made packets. Whole clusters are in [`cluster`], random faults in [`chance`].
+//! One machine with hand-made packets. Whole clusters are in `tests/sim/src/swim`.
 
 mod chance;
-mod cluster;
 mod probing;
 
 use super::packet::Body;
@@ -12,7 +11,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const CLUSTER: u64 = 1;
 
 fn address(id: u64) -> SocketAddr {
-    simulation::Simulation::address(usize::try_from(id).unwrap())
+    SocketAddr::from(((0x0a00_0001 + u32::try_from(id).unwrap()).to_be_bytes(), 7_000))
 }
 
 fn member(id: u64, state: State, incarnation: u32) -> Member {

@@ -65,6 +65,7 @@ pub mod shrink;
 pub mod standalone;
 mod store;
 mod stream;
+pub mod swim;
 mod trace;
 mod trouble;
 mod turns;

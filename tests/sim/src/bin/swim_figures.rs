@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv_cluster::swim::Config;
-use gridkv_cluster::swim::simulation::{Options, detections, false_positives, join};
 use gridkv_sim::scale::measure;
+use gridkv_sim::swim::{Options, detections, false_positives, join};
 
 fn main() {
     let matches = command().get_matches();

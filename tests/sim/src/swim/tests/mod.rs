@@ -1,7 +1,10 @@
 //! Whole clusters on a simulated network: one story each.
 
-use super::super::simulation::{Happening, Options, Simulation, join};
-use super::super::*;
+mod chance;
+
+use gridkv_cluster::swim::*;
+
+use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::swim::{Input, Output, State};
+
 use super::{Happening, Options, Simulation};
-use crate::swim::{Input, Output, State};
 
 /// Times from each kill until it was known.
 #[derive(Clone, Debug, PartialEq, Eq)]

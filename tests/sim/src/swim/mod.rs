@@ -11,19 +11,20 @@
 //! - The network has a random stream of its own, and so has each machine.
 
 mod measure;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use gridkv_cluster::identity::Sender;
+use gridkv_cluster::swim::{Config, Input, Member, Output, Own, State, Stats, Swim};
+use gridkv_cluster::{Instant, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::measure::{Detections, FalsePositives, Join, detections, false_positives, join};
-use super::{Config, Input, Output, Own, State, Stats, Swim};
-use crate::identity::Sender;
-use crate::model::MemberId;
-use crate::time::Instant;
 
 /// Wall-clock milliseconds at the start of every simulation.
 const WALL_START: u64 = 1_700_000_000_000;
@@ -435,7 +436,7 @@ impl Simulation {
         let me = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
         let truth: Vec<_> = self.nodes.iter().filter_map(me).collect();
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).all(|swim| {
-            let is_live = |it: &&super::Member| it.state.is_live();
+            let is_live = |it: &&Member| it.state.is_live();
             swim.members().filter(is_live).count() == truth.len()
                 && truth.iter().all(|it| swim.member(it.id) == Some(it))
         })
