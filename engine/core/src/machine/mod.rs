@@ -2,6 +2,8 @@
 
 mod branches;
 mod requests;
+#[cfg(test)]
+mod tests;
 mod transactions;
 
 use std::collections::VecDeque;

@@ -1,0 +1,252 @@
+//! Two cores whose mail and turns a test gives by hand. Random orders and faults are in `tests/sim/src/standalone`.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::replication::Level;
+use gridkv_cluster::{ShardRange, TokenKey, Version, WallTime};
+use gridkv_storage::disk::{Faults, SharedRoom, SimulatedDisk};
+use gridkv_storage::file::{self, FileStorage};
+use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
+
+use super::*;
+use crate::clock::ManualClock;
+use crate::commands::{Command, table};
+use crate::request::About;
+use crate::resp::Protocol;
+use crate::shard::dry_run::{Stage, Staged};
+
+const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
+const NOW: Now = Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) };
+
+fn token_key() -> TokenKey {
+    TokenKey::new([1; TokenKey::BYTES])
+}
+
+fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
+    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    (table::find(words[0]).unwrap(), words)
+}
+
+fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
+    let options = Options {
+        token_key: token_key(),
+        range: ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count),
+        disk: None,
+        memory_bytes_max: None,
+        eviction: Eviction::Refuse,
+        tombstones: Tombstones::Drop,
+        seed: 1,
+    };
+    let setup = file::Setup {
+        cache_bytes_max: 0,
+        durability: Durability::Commit,
+        segment_bytes: 1 << 20,
+        scrub_interval: Duration::ZERO,
+        directory: String::new(),
+        room: SharedRoom::default(),
+    };
+    let store: Box<dyn Storage> = match disk {
+        Some(disk) => {
+            Box::new(FileStorage::open(disk.clone(), setup, &options, NOW.wall).unwrap().0)
+        }
+        None => Box::new(MemoryStorage::new(&options)),
+    };
+    let mut core = Core::new(Setup {
+        id,
+        layout: LAYOUT,
+        stores: vec![store],
+        shards: ShardOptions {
+            token_key: token_key(),
+            durability: Durability::Commit,
+            value_bytes_max: 1 << 10,
+            longest_value: Arc::default(),
+        },
+        waiting_bytes_max: usize::MAX,
+        clock: Rc::new(ManualClock::default()),
+        replication: None,
+    });
+    core.shards.set_now(NOW.wall);
+    core
+}
+
+/// Core 0 has the clients and the keys `b` and `c`; core 1 has `a`.
+struct Pair {
+    cores: [Core; 2],
+    /// By request, with spaces for line ends; empty until it is answered.
+    replies: Vec<String>,
+}
+
+impl Pair {
+    fn new(disk_of_first: Option<&SimulatedDisk>) -> Self {
+        Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
+    }
+
+    fn next_slot(&mut self) -> Waiter {
+        self.replies.push(String::new());
+        Waiter { connection: 0, sequence: self.replies.len() as u64 - 1 }
+    }
+
+    fn send(&mut self, line: &str) {
+        let (command, words) = parse(line);
+        let token = token_key().token(words[1]);
+        let about = About { command, protocol: Protocol::Resp2, token, level: Level::One };
+        let (asker, mut out) = (Asker::Client(self.next_slot()), Vec::new());
+        if let Some(done) = self.cores[0].run(about, &words, asker, &mut out) {
+            self.cores[0].answer_when_durable(asker, &done, &out);
+        }
+        self.collect();
+    }
+
+    fn exec(&mut self, lines: &[&str]) {
+        let mut transaction = Transaction::of_multi();
+        for (command, words) in lines.iter().map(|line| parse(line)) {
+            transaction.push(command, command, &words);
+        }
+        let slot = self.next_slot();
+        self.cores[0].begin(transaction, slot);
+        self.collect();
+    }
+
+    fn receive(&mut self, slot: Waiter, bytes: &[u8]) {
+        let reply = &mut self.replies[slot.sequence as usize];
+        assert_eq!(reply, "", "a request has one reply");
+        *reply = String::from_utf8_lossy(bytes).trim_end().replace("\r\n", " ");
+    }
+
+    fn collect(&mut self) {
+        while let Some(output) = self.cores[0].poll_output() {
+            let (CoreOutput::Part(slot, _, bytes) | CoreOutput::Reply(slot, bytes)) = output else {
+                panic!("the output is no reply")
+            };
+            self.receive(slot, &bytes);
+        }
+    }
+
+    /// Gives a core its turn, and the other one its mail. Returns the number of batches.
+    fn turn(&mut self, id: usize) -> usize {
+        self.cores[id].turn(NOW);
+        let mut batches = Vec::new();
+        self.cores[id].post(|_, mail| {
+            batches.push(mail);
+            None
+        });
+        let count = batches.len();
+        for mail in batches {
+            match mail {
+                Mail::Steps(steps) => self.cores[1 - id].take_steps(steps),
+                Mail::Requests(mut batch) => self.cores[1 - id].serve(&mut batch),
+                Mail::Answers(batch) => {
+                    for (slot, _, bytes) in self.cores[0].take_answers(&batch) {
+                        self.receive(slot, bytes);
+                    }
+                }
+            }
+        }
+        self.collect();
+        count
+    }
+
+    fn settle(&mut self) -> usize {
+        let count = (0..400).map(|turn| self.turn(turn % 2)).sum();
+        assert!(self.cores.iter().all(Core::is_settled));
+        count
+    }
+}
+
+#[test]
+fn forwarded_requests_travel_in_one_batch() {
+    let mut pair = Pair::new(None);
+    for line in ["INCR a", "INCR b", "INCR a"] {
+        pair.send(line);
+    }
+    assert_eq!(pair.replies, ["", ":1", ""]);
+    assert_eq!(pair.settle(), 2);
+    assert_eq!(pair.replies, [":1", ":1", ":2"]);
+}
+
+#[test]
+fn transaction_over_two_cores_takes_two_batches() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["INCR a", "INCR b"]);
+    assert_eq!(pair.settle(), 2);
+    assert_eq!(pair.replies, ["*2 :1 :1"]);
+}
+
+#[test]
+fn locked_key_delays_no_other_key() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["INCR a", "INCR b"]);
+    pair.send("INCR b");
+    pair.send("INCR c");
+    assert_eq!(pair.replies, ["", "", ":1"]);
+    pair.settle();
+    assert_eq!(pair.replies[1], ":2");
+}
+
+#[test]
+fn shared_lock_admits_readers_until_a_writer_waits() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["GET a", "GET b"]);
+    for line in ["GET b", "INCR b", "GET b"] {
+        pair.send(line);
+    }
+    assert_eq!(pair.replies, ["", "$-1", "", ""]);
+    pair.settle();
+    assert_eq!(pair.replies, ["*2 $-1 $-1", "$-1", ":1", "$1 1"]);
+}
+
+#[test]
+fn flush_waits_for_a_transaction_under_way() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["INCR a", "INCR b"]);
+    let is_flushed = Rc::new(Cell::new(false));
+    let flag = Rc::clone(&is_flushed);
+    pair.cores[0].flush(Box::new(move |end| flag.set(end.is_ok())));
+    pair.settle();
+    pair.exec(&["GET a", "GET b"]);
+    pair.settle();
+    assert!(is_flushed.get());
+    assert_eq!(pair.replies, ["*2 :1 :1", "*2 $-1 $-1"]);
+}
+
+#[test]
+fn stopped_core_leaves_unknown_outcomes_and_no_lock() {
+    let mut pair = Pair::new(None);
+    pair.exec(&["INCR a", "INCR b"]);
+    pair.send("INCR a");
+    pair.send("INCR b");
+    pair.cores[0].on_stopped(1);
+    pair.collect();
+    let codes: Vec<_> = pair.replies.iter().filter_map(|it| it.split(' ').next()).collect();
+    assert_eq!(codes, ["-UNKNOWN", "UNKNOWN", ":1"]);
+    assert!(!pair.cores[0].has_locks());
+}
+
+#[test]
+fn read_of_a_write_waits_for_the_log() {
+    let mut pair = Pair::new(Some(&SimulatedDisk::new(1, Faults::NONE)));
+    pair.settle();
+    for line in ["SET b 1", "GET b", "GET c"] {
+        pair.send(line);
+    }
+    assert_eq!(pair.replies, ["", "", "$-1"]);
+    pair.settle();
+    assert_eq!(pair.replies, ["+OK", "$1 1", "$-1"]);
+}
+
+#[test]
+fn write_stays_behind_a_read_from_disk() {
+    let disk = SimulatedDisk::new(1, Faults::NONE);
+    let mut pair = Pair::new(Some(&disk));
+    pair.send("SET b 1");
+    pair.settle();
+    disk.crash();
+    let mut pair = Pair::new(Some(&disk));
+    pair.send("GET b");
+    pair.send("SET b 2");
+    assert_eq!(pair.cores[0].queue_lengths().disk, 2);
+    pair.settle();
+    assert_eq!(pair.replies, ["$1 1", "+OK"]);
+}
