@@ -250,3 +250,15 @@ fn write_stays_behind_a_read_from_disk() {
     pair.settle();
     assert_eq!(pair.replies, ["$1 1", "+OK"]);
 }
+
+/// A command that reads its record is agreed by a majority, also where the client has asked for `all`.
+#[test]
+fn set_that_has_expired_reads_no_record() {
+    let (mut core, token) = (core(0, None), token_key().token(b"b"));
+    let (command, words) = parse("SET b 1 PXAT 1");
+    let shard = core.shards.of(token);
+    shard.set_stage(Stage::unknown(Version::ZERO));
+    command.run_part(shard, token, &words, &mut Vec::new(), Protocol::Resp2);
+    let effect = shard.take_stage();
+    assert!(matches!(&effect, Staged::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
+}

@@ -400,11 +400,15 @@ impl Shard {
         if !holds {
             return Ok(SetOutcome::ConditionFailed);
         }
-        if expires_at.is_some_and(|time| time <= self.now) {
+        if expires_at.is_none_or(|time| time > self.now) {
+            self.write(key, value, expires_at)?;
+        } else if self.is_staged() {
+            // Looking for the old value would make it an agreed change, whatever level the client has asked for.
+            self.check_sizes(key, value)?;
+            self.write_aside(key, None, None)?;
+        } else {
             self.remove(key)?;
-            return Ok(SetOutcome::Written(self.latest()));
         }
-        self.write(key, value, expires_at)?;
         Ok(SetOutcome::Written(self.latest()))
     }
 
