@@ -169,7 +169,7 @@ impl Batch {
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
             let (answer, receiver) = oneshot::async_channel();
             let level = self.handle.level();
-            let work = move |core: &mut Runtime| run_items(core, items, level, answer);
+            let work = move |runtime: &mut Runtime| run_items(runtime, items, level, answer);
             let call = Message::Items(Box::new(work));
             match self.handle.post(core, call).await {
                 Ok(()) => answers.push((indexes, receiver)),
@@ -325,7 +325,7 @@ impl Job for Late {
 
 /// Runs the items of one core. Items that have to wait become jobs of their own.
 fn run_items(
-    core: &mut Runtime,
+    runtime: &mut Runtime,
     items: Vec<Item>,
     level: Level,
     answer: oneshot::Sender<Vec<ItemResult>>,
@@ -339,10 +339,10 @@ fn run_items(
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
             (*token, count) = (item.token, count + 1);
         }
-        core.world.core.shards.prefetch(&tokens[..count]);
+        runtime.world.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
-            results.push(start_item(&mut core.world, item, (slot, level), &shared));
+            results.push(start_item(&mut runtime.world, item, (slot, level), &shared));
         }
     }
     match shared.into_inner() {

@@ -529,9 +529,9 @@ impl Handle {
         work: impl FnOnce(&mut Runtime) -> T + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<T>, Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let call = move |core: &mut Runtime| {
+        let call = move |runtime: &mut Runtime| {
             // The receiver may have been dropped.
-            let _ = sender.send(work(core));
+            let _ = sender.send(work(runtime));
         };
         self.post(core, Message::Call(Box::new(call))).await?;
         Ok(receiver)

@@ -221,8 +221,9 @@ impl Handle {
     /// [`Error::Closed`], and [`Error::CoreStopped`] when a core stops meanwhile.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
-        let tell = move |core: &mut Runtime| {
-            core.world
+        let tell = move |runtime: &mut Runtime| {
+            runtime
+                .world
                 .core
                 .machine
                 .iter_mut()
@@ -328,9 +329,9 @@ struct CoreHealth {
     stuck: Option<String>,
 }
 
-fn look(core: &mut Runtime) -> CoreHealth {
-    let now = core.world.time();
-    let World { id, core, .. } = &core.world;
+fn look(runtime: &mut Runtime) -> CoreHealth {
+    let now = runtime.world.time();
+    let World { id, core, .. } = &runtime.world;
     let (shards, machine, stuck) = (&core.shards, &core.machine, core.stuck(now.at));
     let count = stuck.len();
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);

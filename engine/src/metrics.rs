@@ -27,7 +27,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(|core: &mut Runtime| core.snapshot()).await?;
+        let cores = handle.on_all_cores(|runtime: &mut Runtime| runtime.snapshot()).await?;
         let mut all = Snapshot::default();
         for core in &cores {
             all.counters.add(&core.counters);

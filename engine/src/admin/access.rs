@@ -80,7 +80,8 @@ fn is_protected(handle: &Handle) -> bool {
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
     // The setting may have changed since the start. A core that has stopped cannot tell.
     !are_known
-        && block_on(handle.on_core(0, |core| core.world.settings.is_protected)).unwrap_or(true)
+        && block_on(handle.on_core(0, |runtime| runtime.world.settings.is_protected))
+            .unwrap_or(true)
 }
 
 /// Whether a `Host` header has a name that belongs to this node, and to no web site.

@@ -68,8 +68,8 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let slow = |core: &mut Runtime| {
-        let entries = core.world.slowlog.entries(LogKind::Slow);
+    let slow = |runtime: &mut Runtime| {
+        let entries = runtime.world.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
     let mut slow: Vec<SlowEntry> = handle.on_all_cores(slow).await?.into_iter().flatten().collect();
@@ -86,7 +86,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
-    let config = |core: &mut Runtime| core.world.settings.to_string();
+    let config = |runtime: &mut Runtime| runtime.world.settings.to_string();
     Ok(Event {
         overview,
         samples,

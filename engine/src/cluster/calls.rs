@@ -70,8 +70,8 @@ impl Handle {
 
     /// The state of the cluster, as the control core knows it.
     pub(crate) async fn told(&self) -> Result<ClusterState, Error> {
-        let told = self.on_core(CONTROL_CORE, |core| {
-            core.world.core.machine.as_ref().and_then(|machine| machine.state().cloned())
+        let told = self.on_core(CONTROL_CORE, |runtime| {
+            runtime.world.core.machine.as_ref().and_then(|machine| machine.state().cloned())
         });
         told.await?.ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
     }
@@ -85,8 +85,8 @@ impl Handle {
         let Some(member) = told.topology.by_node(node) else { return Err(Error::Interrupted) };
         let address = member.address;
         let (sender, receiver) = oneshot::async_channel();
-        let start = move |core: &mut Runtime| {
-            core.with_control(|control, desk| {
+        let start = move |runtime: &mut Runtime| {
+            runtime.with_control(|control, desk| {
                 if control.calls.waiting.len() >= CALL_COUNT_MAX {
                     return;
                 }
@@ -105,12 +105,12 @@ impl Handle {
 
     pub(crate) async fn clear_cluster(&self) -> Result<(), Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let start = move |core: &mut Runtime| {
-            let now = core.world.time();
-            let version = core.world.core.machine.as_mut()?.tick(now);
+        let start = move |runtime: &mut Runtime| {
+            let now = runtime.world.time();
+            let version = runtime.world.core.machine.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
             // The receiver may have been dropped.
-            core.wish(change, Box::new(move |result| drop(sender.send(result))));
+            runtime.wish(change, Box::new(move |result| drop(sender.send(result))));
             Some(version)
         };
         let version = self.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
@@ -175,8 +175,8 @@ impl Control {
         let handle = Handle::of_command(desk.node);
         desk.tasks.spawn_quietly(Urgency::Background, async move {
             let answer = serve(&handle, call).await;
-            let reply = move |core: &mut Runtime| {
-                core.with_control(|control, desk| {
+            let reply = move |runtime: &mut Runtime| {
+                runtime.with_control(|control, desk| {
                     control.calls.served_count -= 1;
                     desk.links.push(
                         link,
@@ -195,8 +195,8 @@ impl Control {
 /// Answers a call from this node's own data.
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
-        let serves = |core: &mut Runtime| {
-            core.world.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
+        let serves = |runtime: &mut Runtime| {
+            runtime.world.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
         };
         match handle.on_all_cores(serves).await {
             Ok(serve) if serve.iter().all(|it| *it) => {}
@@ -213,8 +213,8 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::Count => handle.stats().await.map(|stats| CallAnswer::Count(stats.key_count)),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-            let has_cleared = move |core: &mut Runtime| {
-                let machine = core.world.core.machine.as_ref();
+            let has_cleared = move |runtime: &mut Runtime| {
+                let machine = runtime.world.core.machine.as_ref();
                 machine.is_some_and(|machine| machine.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
@@ -266,16 +266,18 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
     for port in &node.ports {
         let (left, is_empty, node) = (Arc::clone(&left), Arc::clone(&is_empty), Arc::clone(node));
         let latest = Arc::clone(&latest);
-        let work = move |core: &mut Runtime| {
+        let work = move |runtime: &mut Runtime| {
             use std::sync::atomic::Ordering;
-            let Core { machine: Some(machine), shards, .. } = &mut core.world.core else { return };
+            let Core { machine: Some(machine), shards, .. } = &mut runtime.world.core else {
+                return;
+            };
             let survey = machine.survey(shards);
             is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
             latest.fetch_max(survey.latest, Ordering::AcqRel);
             if left.fetch_sub(1, Ordering::AcqRel) == 1 {
                 let is_empty = is_empty.load(Ordering::Acquire);
                 let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
-                let told = Message::Call(Box::new(move |core| core.surveyed(via, survey)));
+                let told = Message::Call(Box::new(move |runtime| runtime.surveyed(via, survey)));
                 // A full mailbox drops the message: the proposer asks again.
                 let _ = node.ports[own].try_post(told);
             }

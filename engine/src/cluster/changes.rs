@@ -71,15 +71,15 @@ impl Handle {
             return Ok(Err("this node is in no cluster".to_owned()));
         }
         if order == Order::Repair {
-            let compare = |core: &mut Runtime| {
-                let now = core.world.instant();
-                core.world.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
+            let compare = |runtime: &mut Runtime| {
+                let now = runtime.world.instant();
+                runtime.world.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
             };
             self.on_all_cores(compare).await?;
             return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
         }
         let told = order.clone();
-        let change = self.on_core(CONTROL_CORE, move |core| change_of(core, &told)).await?;
+        let change = self.on_core(CONTROL_CORE, move |runtime| change_of(runtime, &told)).await?;
         let change = match change {
             Ok(change) => change,
             Err(why) => return Ok(Err(why)),
@@ -89,10 +89,10 @@ impl Handle {
         }
         let (sender, receiver) = oneshot::async_channel();
         let accepts_loss = order.accepts_loss();
-        let start = move |core: &mut Runtime| {
+        let start = move |runtime: &mut Runtime| {
             let wish = if accepts_loss { Runtime::wish_with_loss } else { Runtime::wish };
             // The receiver may have been dropped.
-            wish(core, change, Box::new(move |result| drop(sender.send(result))));
+            wish(runtime, change, Box::new(move |result| drop(sender.send(result))));
         };
         self.on_core(CONTROL_CORE, start).await?;
         let result = receiver.await.map_err(|_| Error::Interrupted)?;
@@ -141,9 +141,9 @@ fn done(order: &Order, member_count: usize) -> String {
 }
 
 /// The change of the topology for an order, or the reason why it is not possible.
-fn change_of(core: &Runtime, order: &Order) -> Result<Change, String> {
-    let change = find_change(core, order)?;
-    let state = core.world.core.machine.as_ref().and_then(|machine| machine.state());
+fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
+    let change = find_change(runtime, order)?;
+    let state = runtime.world.core.machine.as_ref().and_then(|machine| machine.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(
@@ -155,8 +155,8 @@ fn change_of(core: &Runtime, order: &Order) -> Result<Change, String> {
     Ok(change)
 }
 
-fn find_change(core: &Runtime, order: &Order) -> Result<Change, String> {
-    let control = core.world.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
+fn find_change(runtime: &Runtime, order: &Order) -> Result<Change, String> {
+    let control = runtime.world.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core does not speak for the node")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let called = |name: &str| {

@@ -55,7 +55,7 @@ impl Handle {
     ///
     /// When a core has stopped.
     pub(super) async fn shut_out(&self, key: PublicKey) -> Result<(), Error> {
-        self.on_all_cores(move |core: &mut Runtime| core.shut_out(key)).await?;
+        self.on_all_cores(move |runtime: &mut Runtime| runtime.shut_out(key)).await?;
         let directory = self.node().cluster.as_ref().map(|cluster| cluster.directory().to_owned());
         if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
             tracing::error!(%error, "a revoked key is not on disk: it is let in again after a restart");

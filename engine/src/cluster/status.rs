@@ -339,12 +339,12 @@ const fn state_name(state: State) -> &'static str {
     }
 }
 
-fn core_status(core: &mut Runtime) -> CoreStatus {
-    let shards = core.world.core.shards.iter().map(|shard| {
+fn core_status(runtime: &mut Runtime) -> CoreStatus {
+    let shards = runtime.world.core.shards.iter().map(|shard| {
         let stats = shard.stats();
         ShardStatus {
             shard: shard.index(),
-            core: core.world.id,
+            core: runtime.world.id,
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
             promises: shard.promise_count(),
@@ -363,9 +363,10 @@ fn core_status(core: &mut Runtime) -> CoreStatus {
         compared: BTreeMap::new(),
         peers: BTreeMap::new(),
         lacking: 0,
-        now: core.world.instant(),
+        now: runtime.world.instant(),
     };
-    let (Some(machine), Some(cluster)) = (&core.world.core.machine, &core.world.cluster) else {
+    let (Some(machine), Some(cluster)) = (&runtime.world.core.machine, &runtime.world.cluster)
+    else {
         return status;
     };
     let coordinator = machine.coordinator();
@@ -385,21 +386,21 @@ fn core_status(core: &mut Runtime) -> CoreStatus {
     figures.handed_over = machine.handed_count();
     figures.comparisons = machine.comparison_stats();
     cluster.links.count(figures);
-    status.peers = cluster.links.figures(&mut core.server.ring);
+    status.peers = cluster.links.figures(&mut runtime.server.ring);
     status
 }
 
-fn control_status(core: &mut Runtime) -> Option<ControlStatus> {
-    let cluster = core.world.cluster.as_ref()?;
+fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
+    let cluster = runtime.world.cluster.as_ref()?;
     let control = cluster.control.as_ref()?;
     let datagrams = control.seal.stats();
     let impostors = control.member.swim().stats().impostor_packet_count;
     let mut own = control.member.swim().members();
     let own = own.next().map_or(0, |own| own.id.0);
     let told = control.member.state().cloned();
-    let now = core.world.instant();
+    let now = runtime.world.instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = core.world.core.machine.as_ref().map(|machine| machine.heard());
+    let heard = runtime.world.core.machine.as_ref().map(|machine| machine.heard());
     Some(ControlStatus {
         leaders: told.as_ref().zip(heard).map(|(told, heard)| Leaders::new(told, heard)),
         told,
@@ -421,8 +422,8 @@ fn control_status(core: &mut Runtime) -> Option<ControlStatus> {
 }
 
 /// The reason why this node, which should be in a cluster, is not in it.
-pub(crate) fn why_no_member(core: &mut Runtime) -> Option<String> {
-    let control = core.world.cluster.as_ref()?.control.as_ref()?;
+pub(crate) fn why_no_member(runtime: &mut Runtime) -> Option<String> {
+    let control = runtime.world.cluster.as_ref()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {
         return Some(format!("not let into the cluster: {refusal}"));
@@ -431,7 +432,7 @@ pub(crate) fn why_no_member(core: &mut Runtime) -> Option<String> {
         return Some("listening for a live cluster before one is formed".to_owned());
     }
     let is_member = member.state().is_some_and(|state| state.own.is_some());
-    let trouble = core.world.cluster.as_ref().and_then(|cluster| cluster.links.trouble());
+    let trouble = runtime.world.cluster.as_ref().and_then(|cluster| cluster.links.trouble());
     (!is_member).then(|| match trouble {
         Some(trouble) => format!("not a member of the cluster yet: {trouble}"),
         None => "not a member of the cluster yet".to_owned(),

@@ -54,12 +54,13 @@ impl Runtime {
         }
         if let Some(address) = self.links().0.twin_at.take() {
             // A full mailbox drops the message: the two nodes meet again.
-            let ask = Message::Call(Box::new(move |core| core.ask_twin(address)));
+            let ask = Message::Call(Box::new(move |runtime| runtime.ask_twin(address)));
             let _ = self.world.node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {
             // As above: the peer dials again.
-            let hear = Message::Call(Box::new(move |core| core.hear_of_cluster(address, epoch)));
+            let hear =
+                Message::Call(Box::new(move |runtime| runtime.hear_of_cluster(address, epoch)));
             let _ = self.world.node.ports[CONTROL_CORE].try_post(hear);
         }
         for token in &ready {

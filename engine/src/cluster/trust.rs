@@ -219,8 +219,8 @@ impl Control {
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
         let handle = Handle::of_command(desk.node);
         desk.tasks.spawn_quietly(Urgency::Background, async move {
-            let end = move |core: &mut Runtime| {
-                if let Some(cluster) = &mut core.world.cluster {
+            let end = move |runtime: &mut Runtime| {
+                if let Some(cluster) = &mut runtime.world.cluster {
                     cluster.links.keep_only(&proven);
                 }
             };

@@ -160,14 +160,14 @@ impl Handle {
         let (sender, answer) = oneshot::async_channel();
         // The task's calls are not refused while the engine stops.
         let handle = Self { outlasts_closing: true, ..self.clone() };
-        let start = move |core: &mut Runtime| {
-            let local = Local::new(handle, core.world.tenant());
+        let start = move |runtime: &mut Runtime| {
+            let local = Local::new(handle, runtime.world.tenant());
             let run = async move {
                 let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;
                 // The receiver may have been dropped.
                 let _ = sender.send(result.map_err(|_| Error::TaskPanicked));
             };
-            core.world.tasks.spawn_service(run);
+            runtime.world.tasks.spawn_service(run);
         };
         self.post(core, Message::Call(Box::new(start))).await?;
         Ok(Spawned { answer })

@@ -52,8 +52,9 @@ impl Threads {
         let mut untold: Vec<&Port> = self.node.ports.iter().collect();
         while !untold.is_empty() && Instant::now() < deadline {
             untold.retain(|port| {
-                let tell = |core: &mut Runtime| {
-                    core.world
+                let tell = |runtime: &mut Runtime| {
+                    runtime
+                        .world
                         .core
                         .machine
                         .iter_mut()

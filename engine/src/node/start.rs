@@ -378,11 +378,11 @@ impl Seat {
 }
 
 /// Starts the tasks of the embedding service on a core.
-fn start_services(core: &Runtime, node: &Arc<Node>, services: &[Service]) {
+fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::of_command(node), core.world.tenant()));
-        let id = core.world.id;
-        core.world.tasks.spawn_service(async move {
+        let task = service(Local::new(Handle::of_command(node), runtime.world.tenant()));
+        let id = runtime.world.id;
+        runtime.world.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
                 tracing::error!(core = id, "a task of the service has panicked, and is over");
             }

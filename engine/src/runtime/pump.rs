@@ -51,7 +51,7 @@ const EXPIRY_BUDGET_TURN: usize = 256;
 const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
 
 struct Pump<'a> {
-    core: &'a mut Runtime,
+    runtime: &'a mut Runtime,
     mailbox: &'a Mailbox,
     /// Messages about keys that came while the disk queue was full: they go first when there is room. Other
     /// messages are handled at once, since answers make room, and a core that waits can still be asked for
@@ -92,15 +92,15 @@ pub(crate) struct Alarms {
 /// When an invariant of the core does not hold, or the kernel has lost its ring. The caller ends
 /// the core.
 pub(crate) async fn run(
-    core: &mut Runtime,
+    runtime: &mut Runtime,
     mailbox: &Mailbox,
     alarms: Alarms,
     host: Option<Rc<Host>>,
 ) {
     let pollable = |alarm| PollableFd::new(File::from(alarm)).expect("called within an executor");
-    let next_tick = core.world.now + TICK;
+    let next_tick = runtime.world.now + TICK;
     let mut pump = Pump {
-        core,
+        runtime,
         mailbox,
         put_off: VecDeque::new(),
         activity: pollable(alarms.activity),
@@ -117,16 +117,16 @@ pub(crate) async fn run(
         looks_since: None,
     };
     let mut wait = Wait::No;
-    while !pump.core.world.node.quit.load(Ordering::Acquire) {
+    while !pump.runtime.world.node.quit.load(Ordering::Acquire) {
         let is_busy = pump.turn(wait);
-        if pump.core.world.tasks.are_running() || pump.host.is_some() {
+        if pump.runtime.world.tasks.are_running() || pump.host.is_some() {
             pump.run_tasks(is_busy).await;
             wait = Wait::No;
         } else {
             wait = pump.choose_wait(is_busy);
         }
     }
-    let world = &pump.core.world;
+    let world = &pump.runtime.world;
     world.node.ports[world.id].set_closing();
     pump.finish();
 }
@@ -134,8 +134,8 @@ pub(crate) async fn run(
 impl Pump<'_> {
     /// Runs one turn. Returns whether there is more to do at once.
     fn turn(&mut self, wait: Wait) -> bool {
-        self.core.submit_io();
-        let Runtime { world, server } = &mut *self.core;
+        self.runtime.submit_io();
+        let Runtime { world, server } = &mut *self.runtime;
         let turned = server.ring.turn(wait);
         let bell = world.node.ports[world.id].bell();
         bell.wake_up();
@@ -161,14 +161,14 @@ impl Pump<'_> {
         watch.lap(&turns, Phase::Timers, has_ticked);
         // The stores come between, so that messages of peers are written together with those of
         // clients, and answers that are durable by then leave in the same frame.
-        let has_turned = self.core.turn_cluster();
+        let has_turned = self.runtime.turn_cluster();
         watch.lap(&turns, Phase::Cluster, has_turned);
-        let has_run = self.core.turn_stores();
-        watch.lap(&turns, Phase::Stores, has_run || self.core.world.core.shards.have_logs());
-        let has_turned = self.core.turn_cluster() || has_turned;
+        let has_run = self.runtime.turn_stores();
+        watch.lap(&turns, Phase::Stores, has_run || self.runtime.world.core.shards.have_logs());
+        let has_turned = self.runtime.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
-        self.core.show_changes();
-        let Runtime { world, server } = &mut *self.core;
+        self.runtime.show_changes();
+        let Runtime { world, server } = &mut *self.runtime;
         server.visit_users(world);
         server.tell_subscribers(world);
         server.wake_if_room(world);
@@ -207,16 +207,16 @@ impl Pump<'_> {
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over = |pump: &Self| pump.core.world.core.is_settled() && pump.put_off.is_empty();
+        let is_over = |pump: &Self| pump.runtime.world.core.is_settled() && pump.put_off.is_empty();
         while !is_over(self) && Instant::now() < deadline {
             self.turn(Wait::AtMost(FINISH_STEP));
         }
-        self.core.finish_io();
-        let now = self.core.world.time();
-        self.core.world.core.close(now);
-        self.core.drain(now);
-        self.core.show_changes();
-        let Runtime { world, server } = &mut *self.core;
+        self.runtime.finish_io();
+        let now = self.runtime.world.time();
+        self.runtime.world.core.close(now);
+        self.runtime.drain(now);
+        self.runtime.show_changes();
+        let Runtime { world, server } = &mut *self.runtime;
         server.flush(world);
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
     }
@@ -228,11 +228,11 @@ impl Pump<'_> {
             return Wait::No;
         }
         let limit = self.sleep_max();
-        if self.core.world.settings.idle == Idle::Auto && self.looks_on() {
+        if self.runtime.world.settings.idle == Idle::Auto && self.looks_on() {
             std::hint::spin_loop();
             return Wait::No;
         }
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         match world.settings.idle {
             Idle::Poll => return Wait::No,
             Idle::Spin(duration) => {
@@ -252,17 +252,17 @@ impl Pump<'_> {
         let bell = world.node.ports[world.id].bell();
         bell.fall_asleep();
         if self.has_mail() {
-            let world = &self.core.world;
+            let world = &self.runtime.world;
             world.node.ports[world.id].bell().wake_up();
             return Wait::No;
         }
-        self.core.world.counters.sleeps += 1;
+        self.runtime.world.counters.sleeps += 1;
         Wait::AtMost(limit)
     }
 
     /// Whether to spin for the next call of a thread that was just answered, rather than to sleep.
     fn looks_on(&mut self) -> bool {
-        let now = self.core.world.now;
+        let now = self.runtime.world.now;
         if std::mem::take(&mut self.has_called) {
             if self.looks_since.take().is_some() {
                 self.callers.won();
@@ -280,21 +280,21 @@ impl Pump<'_> {
 
     /// While keys are locked, the message that makes room may be behind any number of others.
     fn may_read_mail(&self) -> bool {
-        self.put_off.len() < PUT_OFF_COUNT_MAX || self.core.world.core.has_locks()
+        self.put_off.len() < PUT_OFF_COUNT_MAX || self.runtime.world.core.has_locks()
     }
 
     /// Whether there are messages that may be read, or changes to send to subscribers.
     fn has_mail(&self) -> bool {
-        let may_go_on = !self.put_off.is_empty() && !self.core.world.core.is_full();
+        let may_go_on = !self.put_off.is_empty() && !self.runtime.world.core.is_full();
         may_go_on
-            || self.core.world.feed.has_more()
+            || self.runtime.world.feed.has_more()
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
     /// The longest time that the core may sleep without an event, counted from the start of the
     /// turn.
     fn sleep_max(&self) -> Duration {
-        let world = &self.core.world;
+        let world = &self.runtime.world;
         let until_tick = self.next_tick.saturating_duration_since(world.now);
         world.store_sleep_max().map_or(until_tick, |limit| limit.min(until_tick))
     }
@@ -302,14 +302,14 @@ impl Pump<'_> {
     /// Lets tasks run, and sleeps in the executor if there is no other work.
     async fn run_tasks(&mut self, is_busy: bool) {
         let limit = self.sleep_max();
-        self.core.submit_io();
-        let Runtime { world, server } = &mut *self.core;
+        self.runtime.submit_io();
+        let Runtime { world, server } = &mut *self.runtime;
         // The output of this turn leaves before the core sleeps.
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
         server.ring.notify(true);
         world.node.ports[world.id].bell().fall_asleep();
         let has_mail = self.has_mail();
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         let must_stay = is_busy || has_mail || server.ring.has_work() || world.tasks.have_done();
         let tasks_rest = world.tasks.rest_max();
         world.tasks.set_locked(world.core.has_locks());
@@ -338,7 +338,7 @@ impl Pump<'_> {
                 host.pause(rest, pause).await;
             }
         }
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         world.core.shards.take_back(world.tasks.take_back());
         world.node.ports[world.id].bell().wake_up();
         server.ring.notify(false);
@@ -350,13 +350,13 @@ impl Pump<'_> {
     /// Handles messages, a bounded number with a bounded number of requests.
     fn take_messages(&mut self) -> Taken {
         let (mut taken, mut requests) = (0, 0);
-        let effort = self.core.world.core.effort().clone();
+        let effort = self.runtime.world.core.effort().clone();
         effort.renew();
         let is_enough = |taken, requests| {
             taken >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
         };
         while !is_enough(taken, requests)
-            && !self.core.world.core.is_full()
+            && !self.runtime.world.core.is_full()
             && let Some(message) = self.put_off.pop_front()
         {
             taken += 1;
@@ -366,7 +366,7 @@ impl Pump<'_> {
         while !is_enough(taken, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
             taken += 1;
-            let must_wait = self.core.world.core.is_full() || !self.put_off.is_empty();
+            let must_wait = self.runtime.world.core.is_full() || !self.put_off.is_empty();
             if must_wait && is_about_keys(&message) {
                 self.put_off.push_back(message);
             } else {
@@ -375,14 +375,14 @@ impl Pump<'_> {
             }
         }
         if taken > 0 {
-            let world = &self.core.world;
+            let world = &self.runtime.world;
             world.node.ports[world.id].made_room();
         }
         Taken { count: taken, has_more: is_enough(taken, requests) }
     }
 
     fn take_message(&mut self, message: Message) {
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         match message {
             Message::Job(job) => {
                 self.has_called = true;
@@ -390,9 +390,9 @@ impl Pump<'_> {
             }
             Message::Items(call) => {
                 self.has_called = true;
-                call(self.core);
+                call(self.runtime);
             }
-            Message::Call(call) => call(self.core),
+            Message::Call(call) => call(self.runtime),
             Message::Mail(Mail::Requests(mut batch)) => {
                 world.core.serve(&mut batch);
                 if batch.count() > 0 {
@@ -411,9 +411,9 @@ impl Pump<'_> {
                 server.adopt(world, (socket, is_secure), address);
             }
             Message::AdoptPeer(socket, address, target) => {
-                self.core.adopt_peer(socket, address, target);
+                self.runtime.adopt_peer(socket, address, target);
             }
-            Message::ClusterState(told) => self.core.on_told(*told),
+            Message::ClusterState(told) => self.runtime.on_told(*told),
             Message::CoreStopped(core) => {
                 world.core.on_stopped(core);
                 // Its share of new clients is left to the others.
@@ -430,7 +430,7 @@ impl Pump<'_> {
 
     /// Hands out the replies of tasks that have ended. Returns whether there were any.
     fn take_done(&mut self) -> bool {
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         if !world.tasks.have_done() {
             return false;
         }
@@ -442,7 +442,7 @@ impl Pump<'_> {
 
     /// Does the periodic work. Returns whether there was any.
     fn run_timers(&mut self) -> bool {
-        let Runtime { world, server } = &mut *self.core;
+        let Runtime { world, server } = &mut *self.runtime;
         if world.now >= self.next_tick {
             self.next_tick = world.now + TICK;
             world.turns.tick(world.now);
@@ -455,7 +455,7 @@ impl Pump<'_> {
             server.accept_again();
             server.check_timeouts(world);
             if world.paused.is_some_and(|it| it.until <= world.now) {
-                self.core.end_pause();
+                self.runtime.end_pause();
             }
             self.expiry_left = EXPIRY_BUDGET_TICK;
             true

@@ -218,16 +218,16 @@ pub(super) fn client_list(call: TaskCall) -> Task {
             }
             Some(_) => return Err(Failure::Syntax),
         }
-        let list = |core: &mut Runtime| {
+        let list = |runtime: &mut Runtime| {
             let describe = |session: &crate::server::session::Session| {
                 let line = describe(
                     &session.client,
-                    &core.world,
+                    &runtime.world,
                     (session.memory_bytes(), session.unread_bytes()),
                 );
                 (session.client.id, line)
             };
-            core.server.sessions().map(describe).collect::<Vec<_>>()
+            runtime.server.sessions().map(describe).collect::<Vec<_>>()
         };
         let mut lines: Vec<_> =
             call.handle.on_all_cores(list).await?.into_iter().flatten().collect();
@@ -307,7 +307,7 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
             parse_kill(&call)?
         };
         let own = call.client_id;
-        let kill = move |core: &mut Runtime| kill_on_core(core, &filter, own);
+        let kill = move |runtime: &mut Runtime| kill_on_core(runtime, &filter, own);
         let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
         match (is_old_form, killed) {
             (true, 0) => return Err(Failure::text("ERR No such client")),
@@ -322,8 +322,8 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
 
 /// Closes the selected clients. The client that has sent the command is closed after it has the
 /// reply.
-fn kill_on_core(core: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
-    let now = core.world.now;
+fn kill_on_core(runtime: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
+    let now = runtime.world.now;
     let is_address = |wanted: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
         wanted.as_ref().is_none_or(|wanted| {
             address.is_some_and(|address| address.in_redis().as_bytes() == wanted.as_slice())
@@ -341,8 +341,9 @@ fn kill_on_core(core: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
                 .is_none_or(|age| now.saturating_duration_since(client.connected_at) >= age)
     };
     let meant: Vec<u64> =
-        core.server.sessions().filter(is_meant).map(|session| session.client.id).collect();
-    let kill = |id: &u64| if *id == own { core.server.finish(*id) } else { core.server.kill(*id) };
+        runtime.server.sessions().filter(is_meant).map(|session| session.client.id).collect();
+    let kill =
+        |id: &u64| if *id == own { runtime.server.finish(*id) } else { runtime.server.kill(*id) };
     meant.into_iter().filter(kill).count()
 }
 
@@ -389,7 +390,7 @@ pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
 pub(super) fn debug_sleep(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_enabled =
-            call.handle.on_core(call.core, |core| core.world.settings.debug_commands).await?;
+            call.handle.on_core(call.core, |runtime| runtime.world.settings.debug_commands).await?;
         check_debug(is_enabled)?;
         let seconds = text(&call.arguments[2]).parse::<f64>().ok();
         let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());

@@ -36,8 +36,8 @@ pub(crate) fn pause(call: TaskCall) -> Task {
             Some(_) => return Err(Failure::Syntax),
         };
         let wanted = Paused { until, all };
-        let apply = move |core: &mut Runtime| {
-            core.world.paused = Some(wanted.and(core.world.paused));
+        let apply = move |runtime: &mut Runtime| {
+            runtime.world.paused = Some(wanted.and(runtime.world.paused));
         };
         call.handle.on_all_cores(apply).await?;
         call.reply_ok();

@@ -59,7 +59,7 @@ pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Fai
         send(&call, out).await?;
         let client_id = call.client_id;
         call.handle
-            .on_core(call.core, move |core: &mut Runtime| core.server.finish(client_id))
+            .on_core(call.core, move |runtime: &mut Runtime| runtime.server.finish(client_id))
             .await?;
         Ok(())
     })
@@ -118,7 +118,8 @@ async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     loop {
         let waiter = call.waiter;
-        let stream = move |core: &mut Runtime| core.server.stream(&mut core.world, waiter, piece);
+        let stream =
+            move |runtime: &mut Runtime| runtime.server.stream(&mut runtime.world, waiter, piece);
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client is gone")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
