@@ -17,7 +17,7 @@ use gridkv_core::wait::{Done, Holds};
 use crate::handle::Handle;
 use crate::patience;
 use crate::runtime::mailbox::Message;
-use crate::runtime::{Runtime, World};
+use crate::runtime::{CoreState, Runtime};
 
 enum Operation {
     Get,
@@ -339,10 +339,10 @@ fn run_items(
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
             (*token, count) = (item.token, count + 1);
         }
-        runtime.world.core.shards.prefetch(&tokens[..count]);
+        runtime.state.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
-            results.push(start_item(&mut runtime.world, item, (slot, level), &shared));
+            results.push(start_item(&mut runtime.state, item, (slot, level), &shared));
         }
     }
     match shared.into_inner() {
@@ -357,7 +357,7 @@ fn run_items(
 
 /// Runs one item; `None` when its result comes later.
 fn start_item(
-    world: &mut World,
+    state: &mut CoreState,
     item: Item,
     (slot, level): (usize, Level),
     shared: &OnceCell<Shared>,
@@ -366,12 +366,12 @@ fn start_item(
         let collector = Arc::clone(shared.get_or_init(Shared::default));
         Box::new(Late { item, slot, result, level, collector })
     };
-    match world.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
+    match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
         Some(Done { result, hold: None }) => return Some(result),
         Some(Done { result, hold: Some(hold) }) => {
-            world.core.finish(late(item, Some(result)), Holds::from([hold]))
+            state.core.finish(late(item, Some(result)), Holds::from([hold]))
         }
-        None => world.core.defer(late(item, None)),
+        None => state.core.defer(late(item, None)),
     }
     None
 }

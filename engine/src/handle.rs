@@ -386,7 +386,7 @@ impl Handle {
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let on_end = move |result| drop(sender.send(result));
-        let call = move |runtime: &mut Runtime| begin(&mut runtime.world.core, Box::new(on_end));
+        let call = move |runtime: &mut Runtime| begin(&mut runtime.state.core, Box::new(on_end));
         self.post(core, Message::Call(Box::new(call))).await?;
         reply.await.map_err(|_| Error::Interrupted)?
     }

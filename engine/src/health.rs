@@ -17,7 +17,7 @@ use crate::cluster::status::{MemberStatus, Status, why_no_member};
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
 use crate::runtime::tasks::pause;
-use crate::runtime::{Runtime, World};
+use crate::runtime::{CoreState, Runtime};
 use crate::server::commands::latency::taken;
 
 /// Interval between two checks whether the engine is ready.
@@ -223,7 +223,7 @@ impl Handle {
         self.node().draining.store(is_draining, Ordering::Release);
         let tell = move |runtime: &mut Runtime| {
             runtime
-                .world
+                .state
                 .core
                 .machine
                 .iter_mut()
@@ -330,8 +330,8 @@ struct CoreHealth {
 }
 
 fn look(runtime: &mut Runtime) -> CoreHealth {
-    let now = runtime.world.time();
-    let World { id, core, .. } = &runtime.world;
+    let now = runtime.state.time();
+    let CoreState { id, core, .. } = &runtime.state;
     let (shards, machine, stuck) = (&core.shards, &core.machine, core.stuck(now.at));
     let count = stuck.len();
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);

@@ -49,7 +49,7 @@ impl From<Error> for Unchanged {
 impl Handle {
     /// Changes options on all cores: all or none.
     pub(crate) async fn change(&self, changes: NewValues) -> Result<(), Unchanged> {
-        let mut trial = self.on_core(0, |runtime| runtime.world.settings.clone()).await?;
+        let mut trial = self.on_core(0, |runtime| runtime.state.settings.clone()).await?;
         for (at, (name, value)) in changes.iter().enumerate() {
             let refused = |why| Unchanged::Refused(at, why);
             trial.set(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
@@ -100,7 +100,7 @@ impl Engine {
     /// problem with the users' file, in which case the users stay as they were.
     pub fn reload(&self, config: &Config) -> Result<Reloaded, String> {
         let handle = self.handle();
-        let present = block_on(handle.on_core(0, |runtime| runtime.world.settings.clone()));
+        let present = block_on(handle.on_core(0, |runtime| runtime.state.settings.clone()));
         let present = present.map_err(|error| error.to_string())?;
         // As at the start: a cache evicts though its file does not say so.
         let mut config = config.clone();
@@ -166,28 +166,28 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
 }
 
 fn apply(runtime: &mut Runtime, changes: &NewValues) {
-    let settings = &mut runtime.world.settings;
+    let settings = &mut runtime.state.settings;
     for (name, value) in changes {
         settings.set(name, value).expect("the value was tried before");
     }
     let (limit, eviction, durability) =
         (settings.max_memory, settings.eviction, settings.durability);
     if durability != Durability::Commit
-        && let Some(cluster) = &runtime.world.node.cluster
-        && runtime.world.core.shards.have_logs()
+        && let Some(cluster) = &runtime.state.node.cluster
+        && runtime.state.core.shards.have_logs()
         && let Err(error) = cluster.note_unsettled()
     {
         tracing::error!(%error, "a kill of this node would not be found");
     }
-    if let Some(machine) = &mut runtime.world.core.machine {
-        machine.set_trace_sample(runtime.world.settings.cluster.trace_sample);
+    if let Some(machine) = &mut runtime.state.core.machine {
+        machine.set_trace_sample(runtime.state.settings.cluster.trace_sample);
     }
-    runtime.world.turns.set_spike_min(runtime.world.settings.latency_threshold);
-    for shard in runtime.world.core.shards.iter_mut() {
+    runtime.state.turns.set_spike_min(runtime.state.settings.latency_threshold);
+    for shard in runtime.state.core.shards.iter_mut() {
         shard.set_durability(durability);
     }
     if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
-        for shard in runtime.world.core.shards.iter_mut() {
+        for shard in runtime.state.core.shards.iter_mut() {
             shard.set_memory_limit(limit, eviction);
         }
     }
@@ -201,7 +201,7 @@ mod tests {
     fn a_configuration_that_is_read_again_changes_what_can_be_changed() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
         let mut config =
-            block_on(engine.handle().on_core(0, |runtime| runtime.world.settings.clone())).unwrap();
+            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.clone())).unwrap();
         assert_eq!(engine.reload(&config), Ok(Reloaded::default()));
         config.set("max_memory", "64MiB").unwrap();
         config.set("log", "debug").unwrap();
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(reloaded.needs_restart, ["idle"]);
         assert_eq!(engine.log_filter(), "debug");
         let present =
-            block_on(engine.handle().on_core(0, |runtime| runtime.world.settings.max_memory));
+            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.max_memory));
         assert_eq!(present, Ok(Some(64 << 20)));
         engine.shutdown().unwrap();
     }

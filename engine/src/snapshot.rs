@@ -372,7 +372,7 @@ impl Leader {
         while wall_time() <= past && waited_from.elapsed() < limit {
             std::thread::sleep(Duration::from_micros(200));
         }
-        let pass = move |runtime: &mut Runtime| runtime.world.core.pass(cut);
+        let pass = move |runtime: &mut Runtime| runtime.state.core.pass(cut);
         block_on(self.handle.on_all_cores(pass))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {

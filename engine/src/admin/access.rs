@@ -80,7 +80,7 @@ fn is_protected(handle: &Handle) -> bool {
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
     // The setting may have changed since the start. A core that has stopped cannot tell.
     !are_known
-        && block_on(handle.on_core(0, |runtime| runtime.world.settings.is_protected))
+        && block_on(handle.on_core(0, |runtime| runtime.state.settings.is_protected))
             .unwrap_or(true)
 }
 

@@ -69,7 +69,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let slow = |runtime: &mut Runtime| {
-        let entries = runtime.world.slowlog.entries(LogKind::Slow);
+        let entries = runtime.state.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
     let mut slow: Vec<SlowEntry> = handle.on_all_cores(slow).await?.into_iter().flatten().collect();
@@ -86,7 +86,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
-    let config = |runtime: &mut Runtime| runtime.world.settings.to_string();
+    let config = |runtime: &mut Runtime| runtime.state.settings.to_string();
     Ok(Event {
         overview,
         samples,

@@ -76,7 +76,7 @@ impl Overview {
         let health = handle.health().await?;
         let status = Status::collect(handle).await?;
         let totals = Totals::collect(handle).await?;
-        let memory_limit = |runtime: &mut Runtime| runtime.world.settings.max_memory;
+        let memory_limit = |runtime: &mut Runtime| runtime.state.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
         let together = match handle.is_replicated() {
             true => Some(Together::collect(handle, &status).await?),

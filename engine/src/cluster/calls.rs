@@ -71,7 +71,7 @@ impl Handle {
     /// The state of the cluster, as the control core knows it.
     pub(crate) async fn told(&self) -> Result<ClusterState, Error> {
         let told = self.on_core(CONTROL_CORE, |runtime| {
-            runtime.world.core.machine.as_ref().and_then(|machine| machine.state().cloned())
+            runtime.state.core.machine.as_ref().and_then(|machine| machine.state().cloned())
         });
         told.await?.ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
     }
@@ -106,8 +106,8 @@ impl Handle {
     pub(crate) async fn clear_cluster(&self) -> Result<(), Error> {
         let (sender, receiver) = oneshot::async_channel();
         let start = move |runtime: &mut Runtime| {
-            let now = runtime.world.time();
-            let version = runtime.world.core.machine.as_mut()?.tick(now);
+            let now = runtime.state.time();
+            let version = runtime.state.core.machine.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
             // The receiver may have been dropped.
             runtime.wish(change, Box::new(move |result| drop(sender.send(result))));
@@ -196,7 +196,7 @@ impl Control {
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
         let serves = |runtime: &mut Runtime| {
-            runtime.world.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
+            runtime.state.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
         };
         match handle.on_all_cores(serves).await {
             Ok(serve) if serve.iter().all(|it| *it) => {}
@@ -214,7 +214,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |runtime: &mut Runtime| {
-                let machine = runtime.world.core.machine.as_ref();
+                let machine = runtime.state.core.machine.as_ref();
                 machine.is_some_and(|machine| machine.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
@@ -268,7 +268,7 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
         let latest = Arc::clone(&latest);
         let work = move |runtime: &mut Runtime| {
             use std::sync::atomic::Ordering;
-            let Core { machine: Some(machine), shards, .. } = &mut runtime.world.core else {
+            let Core { machine: Some(machine), shards, .. } = &mut runtime.state.core else {
                 return;
             };
             let survey = machine.survey(shards);

@@ -72,8 +72,8 @@ impl Handle {
         }
         if order == Order::Repair {
             let compare = |runtime: &mut Runtime| {
-                let now = runtime.world.instant();
-                runtime.world.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
+                let now = runtime.state.instant();
+                runtime.state.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
             };
             self.on_all_cores(compare).await?;
             return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
@@ -143,7 +143,7 @@ fn done(order: &Order, member_count: usize) -> String {
 /// The change of the topology for an order, or the reason why it is not possible.
 fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
     let change = find_change(runtime, order)?;
-    let state = runtime.world.core.machine.as_ref().and_then(|machine| machine.state());
+    let state = runtime.state.core.machine.as_ref().and_then(|machine| machine.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(
@@ -156,7 +156,7 @@ fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
 }
 
 fn find_change(runtime: &Runtime, order: &Order) -> Result<Change, String> {
-    let control = runtime.world.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
+    let control = runtime.state.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core does not speak for the node")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let called = |name: &str| {

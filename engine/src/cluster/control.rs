@@ -403,12 +403,12 @@ impl Runtime {
         &mut self,
         work: impl FnOnce(&mut Control, &mut Desk<'_>) -> T,
     ) -> Option<T> {
-        let now = self.world.time();
-        let Self { world, server } = self;
-        let Cluster { links, control } = world.cluster.as_deref_mut()?;
+        let now = self.state.time();
+        let Self { state, server } = self;
+        let Cluster { links, control } = state.cluster.as_deref_mut()?;
         let control = control.as_deref_mut()?;
-        let (node, tasks, ring) = (&world.node, &world.tasks, &mut server.ring);
-        let mut desk = Desk { now, core: world.id, links, ring, node, tasks };
+        let (node, tasks, ring) = (&state.node, &state.tasks, &mut server.ring);
+        let mut desk = Desk { now, core: state.id, links, ring, node, tasks };
         // Outputs of a node that starts.
         control.drain(&mut desk);
         let result = work(control, &mut desk);
@@ -438,7 +438,7 @@ impl Runtime {
 
     /// Called when a store has lost data that was acknowledged under the number `store`.
     pub(super) fn on_doubted(&mut self, store: u64) {
-        let cluster = self.world.node.cluster.as_ref();
+        let cluster = self.state.node.cluster.as_ref();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
         self.with_control(|control, desk| control.tell_member(desk, Input::Doubted(store)));
     }

@@ -131,7 +131,7 @@ impl Handle {
     /// [`Error::NotApplied`] before the node knows of a topology.
     pub(crate) async fn leaders(&self) -> Result<Leaders, Error> {
         let find = |core: &mut crate::runtime::Runtime| {
-            let machine = core.world.core.machine.as_ref()?;
+            let machine = core.state.core.machine.as_ref()?;
             Some(Leaders::new(machine.state()?, machine.heard()))
         };
         let why = gridkv_cluster::replication::Why::NoCluster;

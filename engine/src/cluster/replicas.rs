@@ -18,16 +18,16 @@ impl Runtime {
     /// Handles events on links, and runs due work, until there is none left. Returns whether there was
     /// any.
     pub(crate) fn turn_cluster(&mut self) -> bool {
-        if !self.world.is_replicated() {
+        if !self.state.is_replicated() {
             return false;
         }
-        let now = self.world.time();
+        let now = self.state.time();
         let mut has_work = self.turn_links(now);
         // Clients that get their replies may send more requests.
         while self.tell_machine(now, |machine, shards| machine.turn(now, shards)) == Some(true) {
             has_work = true;
         }
-        if let Some(cluster) = &mut self.world.cluster {
+        if let Some(cluster) = &mut self.state.cluster {
             cluster.links.flush(&mut self.server.ring, now.wall);
         }
         has_work
@@ -40,7 +40,7 @@ impl Runtime {
         now: Now,
         tell: impl FnOnce(&mut Machine, &mut Shards) -> T,
     ) -> Option<T> {
-        let result = self.world.core.replicate(tell);
+        let result = self.state.core.replicate(tell);
         self.drain(now);
         result
     }
@@ -48,7 +48,7 @@ impl Runtime {
     /// Carries out one output. Returns a message that could not be sent, which the machine is told
     /// after all outputs.
     pub(crate) fn perform(&mut self, output: Output) -> Option<Undelivered> {
-        let cluster = self.world.cluster.as_mut().expect("the node is in a cluster");
+        let cluster = self.state.cluster.as_mut().expect("the node is in a cluster");
         match output {
             Output::Ask { to, ask, mutation } => {
                 let is_sent = cluster.links.send(to, ask, &mutation);
@@ -65,18 +65,18 @@ impl Runtime {
             Output::Traced(span) => self.note_span(&span),
             Output::Filled(filled) => {
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.world.node, |core| core.on_filled(filled));
+                let _ = control::try_post(&self.state.node, |core| core.on_filled(filled));
             }
             Output::Settled(settled) => {
-                let (core, core_count) = (self.world.id, self.world.node.ports.len());
+                let (core, core_count) = (self.state.id, self.state.node.ports.len());
                 let told =
                     move |control: &mut Self| control.on_settled((core, core_count), settled);
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.world.node, told);
+                let _ = control::try_post(&self.state.node, told);
             }
             Output::Doubted(store) => {
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.world.node, move |core| core.on_doubted(store));
+                let _ = control::try_post(&self.state.node, move |core| core.on_doubted(store));
             }
             Output::Whole { unsure_count } => {
                 if unsure_count > 0 {
@@ -86,10 +86,10 @@ impl Runtime {
                          acknowledged: what none of them has is lost"
                     );
                 }
-                let (core, core_count) = (self.world.id, self.world.node.ports.len());
+                let (core, core_count) = (self.state.id, self.state.node.ports.len());
                 // Repeated if the mailbox is full.
                 let told = move |control: &mut Self| control.on_whole(core, core_count);
-                let _ = control::try_post(&self.world.node, told);
+                let _ = control::try_post(&self.state.node, told);
             }
         }
         None

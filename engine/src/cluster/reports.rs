@@ -68,7 +68,7 @@ impl Handle {
     /// What this node says of itself.
     pub(crate) async fn report(&self) -> Result<Report, Error> {
         let look = |runtime: &mut Runtime| {
-            let shards = &runtime.world.core.shards;
+            let shards = &runtime.state.core.shards;
             (shards.iter().any(Shard::has_failed), shards.iter().any(Shard::is_full))
         };
         let cores = self.on_all_cores(look).await?;

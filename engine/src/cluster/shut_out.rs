@@ -67,8 +67,8 @@ impl Handle {
 
 impl Runtime {
     fn shut_out(&mut self, key: PublicKey) {
-        let now = self.world.instant();
-        let Some(cluster) = &mut self.world.cluster else { return };
+        let now = self.state.instant();
+        let Some(cluster) = &mut self.state.cluster else { return };
         cluster.links.shut_out(key);
         if let Some(control) = &mut cluster.control {
             // The order itself proposes it first.

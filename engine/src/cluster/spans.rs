@@ -16,12 +16,12 @@ const TARGET: &str = "gridkv::trace";
 impl Runtime {
     /// Logs a part of a traced operation.
     pub(super) fn note_span(&self, span: &Span) {
-        let state = self.world.core.machine.as_ref().and_then(|machine| machine.state());
+        let state = self.state.core.machine.as_ref().and_then(|machine| machine.state());
         let name = |node: Option<NodeId>| -> &str {
             let member = state.zip(node).and_then(|(state, node)| state.topology.by_node(node));
             member.map_or("a former member", |member| &member.name)
         };
-        let links = self.world.cluster.as_ref().map(|cluster| &cluster.links);
+        let links = self.state.cluster.as_ref().map(|cluster| &cluster.links);
         let (Span { name: what, took, end, .. }, key) = (span, span.key.escape_ascii());
         let what = match span.part {
             Part::Whole(_) => format!("{what} {end}"),
@@ -34,10 +34,10 @@ impl Runtime {
         let operation = format_args!("{:012x}", span.operation.0);
         tracing::info!(target: TARGET, %operation, %key, ?took, "{what}");
         #[cfg(feature = "otlp")]
-        if let Some(cluster) = &self.world.node.cluster
+        if let Some(cluster) = &self.state.node.cluster
             && let Some(collector) = &cluster.collector
         {
-            let ago = self.world.time().at.saturating_since(span.began);
+            let ago = self.state.time().at.saturating_since(span.began);
             let own = state.and_then(|state| state.own).unwrap_or(NodeId(0));
             collector.send(span, ago, own);
         }

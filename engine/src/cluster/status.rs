@@ -340,11 +340,11 @@ const fn state_name(state: State) -> &'static str {
 }
 
 fn core_status(runtime: &mut Runtime) -> CoreStatus {
-    let shards = runtime.world.core.shards.iter().map(|shard| {
+    let shards = runtime.state.core.shards.iter().map(|shard| {
         let stats = shard.stats();
         ShardStatus {
             shard: shard.index(),
-            core: runtime.world.id,
+            core: runtime.state.id,
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
             promises: shard.promise_count(),
@@ -363,9 +363,9 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
         compared: BTreeMap::new(),
         peers: BTreeMap::new(),
         lacking: 0,
-        now: runtime.world.instant(),
+        now: runtime.state.instant(),
     };
-    let (Some(machine), Some(cluster)) = (&runtime.world.core.machine, &runtime.world.cluster)
+    let (Some(machine), Some(cluster)) = (&runtime.state.core.machine, &runtime.state.cluster)
     else {
         return status;
     };
@@ -391,16 +391,16 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
 }
 
 fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
-    let cluster = runtime.world.cluster.as_ref()?;
+    let cluster = runtime.state.cluster.as_ref()?;
     let control = cluster.control.as_ref()?;
     let datagrams = control.seal.stats();
     let impostors = control.member.swim().stats().impostor_packet_count;
     let mut own = control.member.swim().members();
     let own = own.next().map_or(0, |own| own.id.0);
     let told = control.member.state().cloned();
-    let now = runtime.world.instant();
+    let now = runtime.state.instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = runtime.world.core.machine.as_ref().map(|machine| machine.heard());
+    let heard = runtime.state.core.machine.as_ref().map(|machine| machine.heard());
     Some(ControlStatus {
         leaders: told.as_ref().zip(heard).map(|(told, heard)| Leaders::new(told, heard)),
         told,
@@ -423,7 +423,7 @@ fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
 
 /// The reason why this node, which should be in a cluster, is not in it.
 pub(crate) fn why_no_member(runtime: &mut Runtime) -> Option<String> {
-    let control = runtime.world.cluster.as_ref()?.control.as_ref()?;
+    let control = runtime.state.cluster.as_ref()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {
         return Some(format!("not let into the cluster: {refusal}"));
@@ -432,7 +432,7 @@ pub(crate) fn why_no_member(runtime: &mut Runtime) -> Option<String> {
         return Some("listening for a live cluster before one is formed".to_owned());
     }
     let is_member = member.state().is_some_and(|state| state.own.is_some());
-    let trouble = runtime.world.cluster.as_ref().and_then(|cluster| cluster.links.trouble());
+    let trouble = runtime.state.cluster.as_ref().and_then(|cluster| cluster.links.trouble());
     (!is_member).then(|| match trouble {
         Some(trouble) => format!("not a member of the cluster yet: {trouble}"),
         None => "not a member of the cluster yet".to_owned(),

@@ -32,14 +32,14 @@ pub(crate) enum LinkEvent {
 impl Runtime {
     /// The connections to peers, and the ring that carries their data.
     fn links(&mut self) -> (&mut Links, &mut DataRing) {
-        let cluster = self.world.cluster.as_mut().expect("the node is in a cluster");
+        let cluster = self.state.cluster.as_mut().expect("the node is in a cluster");
         (&mut cluster.links, &mut self.server.ring)
     }
 
     /// Handles events of the data ring. Returns whether there were any.
     pub(super) fn turn_links(&mut self, now: Now) -> bool {
-        let events = std::mem::take(&mut self.world.link_events);
-        let ready = std::mem::take(&mut self.world.ready);
+        let events = std::mem::take(&mut self.state.link_events);
+        let ready = std::mem::take(&mut self.state.ready);
         let has_work = !events.is_empty() || !ready.is_empty();
         for event in events {
             match event {
@@ -55,20 +55,20 @@ impl Runtime {
         if let Some(address) = self.links().0.twin_at.take() {
             // A full mailbox drops the message: the two nodes meet again.
             let ask = Message::Call(Box::new(move |runtime| runtime.ask_twin(address)));
-            let _ = self.world.node.ports[CONTROL_CORE].try_post(ask);
+            let _ = self.state.node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {
             // As above: the peer dials again.
             let hear =
                 Message::Call(Box::new(move |runtime| runtime.hear_of_cluster(address, epoch)));
-            let _ = self.world.node.ports[CONTROL_CORE].try_post(hear);
+            let _ = self.state.node.ports[CONTROL_CORE].try_post(hear);
         }
         for token in &ready {
             let (links, ring) = self.links();
             let change = links.on_ready(ring, LinkId(*token), now.at);
             self.on_change(now, change);
         }
-        let control = self.world.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
+        let control = self.state.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
         let is_due = |at: Instant| at <= now.at;
         if control.is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
             self.with_control(|control, desk| control.turn(desk, &ready));
@@ -225,20 +225,20 @@ impl Runtime {
 
     /// Takes over a connection of a peer that wants a shard of this core.
     pub(crate) fn adopt_peer(&mut self, socket: OwnedFd, address: SocketAddr, target: u16) {
-        let now = self.world.instant();
-        if let Some(cluster) = &mut self.world.cluster {
+        let now = self.state.instant();
+        if let Some(cluster) = &mut self.state.cluster {
             cluster.links.adopt(&mut self.server.ring, socket, address, target, now);
         }
     }
 
     /// Handles a new state of the cluster from the control core.
     pub(crate) fn on_told(&mut self, told: ClusterState) {
-        if !self.world.is_replicated() {
+        if !self.state.is_replicated() {
             return;
         }
-        let now = self.world.time();
-        let own = self.world.core.shards.ends();
-        if let Some(store) = self.world.node.cluster.as_ref().map(ClusterNode::store) {
+        let now = self.state.time();
+        let own = self.state.core.shards.ends();
+        if let Some(store) = self.state.node.cluster.as_ref().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
         self.links().0.set_topology(&told, own);
@@ -250,16 +250,16 @@ impl Runtime {
     /// Computes tokens with the cluster's key from now on. A node that joins has served no keys
     /// before.
     fn take_token_key(&mut self, token_key: &TokenKey) {
-        if token_key == self.world.core.shards.token_key() {
+        if token_key == self.state.core.shards.token_key() {
             return;
         }
-        if !self.world.core.shards.rekey(token_key) {
+        if !self.state.core.shards.rekey(token_key) {
             tracing::error!(
                 "the node holds keys from before it joined the cluster: it stops, and places them \
                  with the cluster's token key when it is started again"
             );
-            return self.world.node.shutdown_asked.store(true, Ordering::Release);
+            return self.state.node.shutdown_asked.store(true, Ordering::Release);
         }
-        self.world.node.token_keys.join(token_key);
+        self.state.node.token_keys.join(token_key);
     }
 }

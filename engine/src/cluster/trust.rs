@@ -192,9 +192,9 @@ impl ClusterNode {
 impl Runtime {
     /// Trusts other keys from now on.
     pub(crate) fn trust(&mut self, local: &Arc<Local>) {
-        let now = self.world.instant();
-        let probe_interval = self.world.node.config.cluster.probe_interval;
-        let Some(cluster) = &mut self.world.cluster else { return };
+        let now = self.state.instant();
+        let probe_interval = self.state.node.config.cluster.probe_interval;
+        let Some(cluster) = &mut self.state.cluster else { return };
         cluster.links.trust(local);
         let Some(control) = &mut cluster.control else { return };
         let before = std::mem::replace(&mut control.local, Arc::clone(local));
@@ -220,7 +220,7 @@ impl Control {
         let handle = Handle::of_command(desk.node);
         desk.tasks.spawn_quietly(Urgency::Background, async move {
             let end = move |runtime: &mut Runtime| {
-                if let Some(cluster) = &mut runtime.world.cluster {
+                if let Some(cluster) = &mut runtime.state.cluster {
                     cluster.links.keep_only(&proven);
                 }
             };

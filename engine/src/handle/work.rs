@@ -161,13 +161,13 @@ impl Handle {
         // The task's calls are not refused while the engine stops.
         let handle = Self { outlasts_closing: true, ..self.clone() };
         let start = move |runtime: &mut Runtime| {
-            let local = Local::new(handle, runtime.world.tenant());
+            let local = Local::new(handle, runtime.state.tenant());
             let run = async move {
                 let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;
                 // The receiver may have been dropped.
                 let _ = sender.send(result.map_err(|_| Error::TaskPanicked));
             };
-            runtime.world.tasks.spawn_service(run);
+            runtime.state.tasks.spawn_service(run);
         };
         self.post(core, Message::Call(Box::new(start))).await?;
         Ok(Spawned { answer })

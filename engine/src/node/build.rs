@@ -28,7 +28,7 @@ use crate::runtime::slowlog::Slowlog;
 use crate::runtime::tasks::Tasks;
 use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
-use crate::runtime::{Runtime, World};
+use crate::runtime::{CoreState, Runtime};
 use crate::server::Server;
 use crate::server::session::ParsedRequests;
 
@@ -50,7 +50,7 @@ pub(super) fn build_core(
     let unread = Unread::default();
     let now = Instant::now();
     let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
-    let world = World {
+    let state = CoreState {
         id,
         node: Arc::clone(node),
         core,
@@ -76,7 +76,7 @@ pub(super) fn build_core(
         now,
         batch: ParsedRequests::new(),
     };
-    Ok(Runtime { world, server: Server::new(ring, unread) })
+    Ok(Runtime { state, server: Server::new(ring, unread) })
 }
 
 /// The state machine of a core with these stores.

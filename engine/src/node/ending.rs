@@ -54,7 +54,7 @@ impl Threads {
             untold.retain(|port| {
                 let tell = |runtime: &mut Runtime| {
                     runtime
-                        .world
+                        .state
                         .core
                         .machine
                         .iter_mut()

@@ -363,7 +363,7 @@ impl Seat {
             Ok((executor, core)) => {
                 let run = async move {
                     start_heartbeat();
-                    let queue = core.world.tasks.queues().of(Urgency::Client);
+                    let queue = core.state.tasks.queues().of(Urgency::Client);
                     let core = seat_core(core, (mailbox, host), node, services, started);
                     glommio::spawn_local_into(core, queue).expect("the queue was just made").await
                 };
@@ -380,9 +380,9 @@ impl Seat {
 /// Starts the tasks of the embedding service on a core.
 fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::of_command(node), runtime.world.tenant()));
-        let id = runtime.world.id;
-        runtime.world.tasks.spawn_service(async move {
+        let task = service(Local::new(Handle::of_command(node), runtime.state.tenant()));
+        let id = runtime.state.id;
+        runtime.state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
                 tracing::error!(core = id, "a task of the service has panicked, and is over");
             }
@@ -398,11 +398,11 @@ async fn seat_core(
     services: Arc<[Service]>,
     started: Sender<Result<(), OpenError>>,
 ) -> std::thread::Result<()> {
-    let id = core.world.id;
+    let id = core.state.id;
     let alarms = core.server.ring.activity().and_then(|activity| {
         let alarms = pump::Alarms { activity, bell: node.ports[id].bell().watch()? };
         if let Some(host) = &host {
-            host.start(core.world.tenant(), &alarms)?;
+            host.start(core.state.tenant(), &alarms)?;
         }
         Ok(alarms)
     });

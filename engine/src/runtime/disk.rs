@@ -6,9 +6,9 @@ use std::time::Duration;
 use gridkv_net::ring::{Completed, Event, Wait};
 use gridkv_storage::disk::Submission;
 
-use super::{Runtime, World};
+use super::{CoreState, Runtime};
 
-impl World {
+impl CoreState {
     /// Handles the end of a disk operation.
     #[expect(clippy::needless_pass_by_value, reason = "an end is told once")]
     pub(crate) fn on_completed(&self, completed: Completed) {
@@ -21,7 +21,7 @@ impl World {
 impl Runtime {
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self) {
-        while let Some(Submission { entry, token }) = self.world.io.next_submission() {
+        while let Some(Submission { entry, token }) = self.state.io.next_submission() {
             // SAFETY: the memory that the entry points to stays in the port until `complete` is
             // called with the token, which only happens for `Event::Completed`; a port that is
             // dropped earlier never frees it. The ring is dropped before the port, with this core.
@@ -33,7 +33,7 @@ impl Runtime {
     pub(crate) fn finish_io(&mut self) {
         loop {
             self.submit_io();
-            if self.world.io.in_flight() == 0 {
+            if self.state.io.in_flight() == 0 {
                 return;
             }
             if let Err(error) = self.server.ring.turn(Wait::AtMost(Duration::from_millis(100))) {
@@ -42,7 +42,7 @@ impl Runtime {
             }
             while let Some(event) = self.server.ring.next_event() {
                 match event {
-                    Event::Completed(completed) => self.world.on_completed(completed),
+                    Event::Completed(completed) => self.state.on_completed(completed),
                     Event::Received(received) => self.server.ring.recycle(received),
                     // The core ends, and its clients with it.
                     _ => {}

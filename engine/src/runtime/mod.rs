@@ -11,7 +11,7 @@
 //!            +--> timers: expiry, time-outs --> yield to tasks, or sleep -+
 //! ```
 //!
-//! [`World`] is the state that commands use, [`Server`] the connections, and [`Runtime`] both; the
+//! [`CoreState`] is the state that commands use, [`Server`] the connections, and [`Runtime`] both; the
 //! loop that drives them is in [`pump`].
 //!
 //! # Invariants
@@ -79,8 +79,9 @@ pub(crate) struct Paused {
     pub(crate) all: bool,
 }
 
-/// The state that commands use.
-pub(crate) struct World {
+/// All that a core has besides its connections: its keys ([`Core`]), its links to other nodes, its settings and its
+/// figures. It is apart from the [`Server`], so that a session can use it while the session is borrowed.
+pub(crate) struct CoreState {
     pub(crate) id: usize,
     pub(crate) node: Arc<Node>,
     pub(crate) core: Core,
@@ -118,7 +119,7 @@ pub(crate) struct World {
     pub(crate) batch: ParsedRequests,
 }
 
-impl World {
+impl CoreState {
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
@@ -265,42 +266,42 @@ pub(crate) struct Runtime {
     // Dropped before the stores in the world: the kernel must release their memory before it is
     // freed.
     pub(crate) server: Server,
-    pub(crate) world: World,
+    pub(crate) state: CoreState,
 }
 
 impl Runtime {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let (mut store, mut log) = (Stats::default(), None);
-        for shard in self.world.core.shards.iter() {
+        for shard in self.state.core.shards.iter() {
             store.add(&shard.stats());
             if let Some(stats) = shard.log_stats() {
                 log.get_or_insert_with(LogStats::default).add(&stats);
             }
         }
         let lookups =
-            self.world.core.machine.as_ref().map_or_else(Lookups::default, |it| it.lookups);
+            self.state.core.machine.as_ref().map_or_else(Lookups::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
         Snapshot {
-            counters: self.world.counters,
-            per_second: self.world.rates.per_second(),
+            counters: self.state.counters,
+            per_second: self.state.rates.per_second(),
             store,
             log,
             client_count: self.server.client_count() as u64,
             client_bytes: self.server.client_bytes() as u64,
-            waiting_bytes: self.world.core.waiting_bytes() as u64,
-            copied_bytes: self.world.core.copied_bytes() as u64,
-            unread_bytes: self.world.unread.bytes() as u64,
-            longest: self.world.turns.longest(),
+            waiting_bytes: self.state.core.waiting_bytes() as u64,
+            copied_bytes: self.state.core.copied_bytes() as u64,
+            unread_bytes: self.state.unread.bytes() as u64,
+            longest: self.state.turns.longest(),
         }
     }
 
     pub(crate) fn reset_stats(&mut self) {
-        self.world.counters = Counters::default();
-        self.world.turns.reset(self.world.now);
-        self.world.latencies.reset();
-        self.world.core.machine.iter_mut().for_each(|machine| machine.lookups = Lookups::default());
-        for shard in self.world.core.shards.iter_mut() {
+        self.state.counters = Counters::default();
+        self.state.turns.reset(self.state.now);
+        self.state.latencies.reset();
+        self.state.core.machine.iter_mut().for_each(|machine| machine.lookups = Lookups::default());
+        for shard in self.state.core.shards.iter_mut() {
             shard.reset_stats();
         }
     }

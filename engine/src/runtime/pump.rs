@@ -98,7 +98,7 @@ pub(crate) async fn run(
     host: Option<Rc<Host>>,
 ) {
     let pollable = |alarm| PollableFd::new(File::from(alarm)).expect("called within an executor");
-    let next_tick = runtime.world.now + TICK;
+    let next_tick = runtime.state.now + TICK;
     let mut pump = Pump {
         runtime,
         mailbox,
@@ -117,17 +117,17 @@ pub(crate) async fn run(
         looks_since: None,
     };
     let mut wait = Wait::No;
-    while !pump.runtime.world.node.quit.load(Ordering::Acquire) {
+    while !pump.runtime.state.node.quit.load(Ordering::Acquire) {
         let is_busy = pump.turn(wait);
-        if pump.runtime.world.tasks.are_running() || pump.host.is_some() {
+        if pump.runtime.state.tasks.are_running() || pump.host.is_some() {
             pump.run_tasks(is_busy).await;
             wait = Wait::No;
         } else {
             wait = pump.choose_wait(is_busy);
         }
     }
-    let world = &pump.runtime.world;
-    world.node.ports[world.id].set_closing();
+    let state = &pump.runtime.state;
+    state.node.ports[state.id].set_closing();
     pump.finish();
 }
 
@@ -135,24 +135,24 @@ impl Pump<'_> {
     /// Runs one turn. Returns whether there is more to do at once.
     fn turn(&mut self, wait: Wait) -> bool {
         self.runtime.submit_io();
-        let Runtime { world, server } = &mut *self.runtime;
+        let Runtime { state, server } = &mut *self.runtime;
         let turned = server.ring.turn(wait);
-        let bell = world.node.ports[world.id].bell();
+        let bell = state.node.ports[state.id].bell();
         bell.wake_up();
         turned.expect("the kernel knows the ring");
-        world.counters.turns += 1;
-        world.now = Instant::now();
-        let turns = Rc::clone(&world.turns);
+        state.counters.turns += 1;
+        state.now = Instant::now();
+        let turns = Rc::clone(&state.turns);
         let mut submitting = Duration::ZERO;
         if wait == Wait::No {
-            submitting = world.now.saturating_duration_since(self.ended_at);
+            submitting = state.now.saturating_duration_since(self.ended_at);
             turns.note(Phase::Kernel, submitting);
         }
-        world.latencies.begin_turn(world.now);
-        let mut watch = Watch::start(world.now);
-        world.core.shards.set_now(wall_time());
-        let has_served = server.handle_events(world);
-        let has_served = server.serve_ready(world) || has_served;
+        state.latencies.begin_turn(state.now);
+        let mut watch = Watch::start(state.now);
+        state.core.shards.set_now(wall_time());
+        let has_served = server.handle_events(state);
+        let has_served = server.serve_ready(state) || has_served;
         watch.lap(&turns, Phase::Clients, has_served);
         let taken = self.take_messages();
         let has_done = self.take_done();
@@ -164,42 +164,42 @@ impl Pump<'_> {
         let has_turned = self.runtime.turn_cluster();
         watch.lap(&turns, Phase::Cluster, has_turned);
         let has_run = self.runtime.turn_stores();
-        watch.lap(&turns, Phase::Stores, has_run || self.runtime.world.core.shards.have_logs());
+        watch.lap(&turns, Phase::Stores, has_run || self.runtime.state.core.shards.have_logs());
         let has_turned = self.runtime.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
         self.runtime.show_changes();
-        let Runtime { world, server } = &mut *self.runtime;
-        server.visit_users(world);
-        server.tell_subscribers(world);
-        server.wake_if_room(world);
-        let node = &world.node;
-        let is_behind = world.core.post(|core, mail| node.ports[core].offer(mail));
-        server.flush(world);
+        let Runtime { state, server } = &mut *self.runtime;
+        server.visit_users(state);
+        server.tell_subscribers(state);
+        server.wake_if_room(state);
+        let node = &state.node;
+        let is_behind = state.core.post(|core, mail| node.ports[core].offer(mail));
+        server.flush(state);
         self.ended_at = watch.end(&turns, Phase::Replies);
-        world.latencies.end_turn(self.ended_at);
-        world.count_waits(self.ended_at);
+        state.latencies.end_turn(self.ended_at);
+        state.count_waits(self.ended_at);
         if has_served || taken.count > 0 || has_done || has_run || has_turned {
-            let busy = submitting + self.ended_at.saturating_duration_since(world.now);
-            world.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
+            let busy = submitting + self.ended_at.saturating_duration_since(state.now);
+            state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
         if self.is_stopping
             && server.is_drained()
-            && !world.tasks.are_running()
-            && world.core.is_settled()
+            && !state.tasks.are_running()
+            && state.core.is_settled()
             && self.put_off.is_empty()
         {
-            world.node.ports[world.id].set_drained();
+            state.node.ports[state.id].set_drained();
         }
         has_run
             || has_turned
             || is_behind
-            || world.core.has_work()
+            || state.core.has_work()
             || taken.has_more
             || self.expiry_left > 0
             || self.many_expired
             || server.has_work()
-            || world.tasks.have_done()
-            || world.feed.has_more()
+            || state.tasks.have_done()
+            || state.feed.has_more()
     }
 
     /// Ends the core in order: messages posted before the node quit are still handled, and answered
@@ -207,17 +207,17 @@ impl Pump<'_> {
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over = |pump: &Self| pump.runtime.world.core.is_settled() && pump.put_off.is_empty();
+        let is_over = |pump: &Self| pump.runtime.state.core.is_settled() && pump.put_off.is_empty();
         while !is_over(self) && Instant::now() < deadline {
             self.turn(Wait::AtMost(FINISH_STEP));
         }
         self.runtime.finish_io();
-        let now = self.runtime.world.time();
-        self.runtime.world.core.close(now);
+        let now = self.runtime.state.time();
+        self.runtime.state.core.close(now);
         self.runtime.drain(now);
         self.runtime.show_changes();
-        let Runtime { world, server } = &mut *self.runtime;
-        server.flush(world);
+        let Runtime { state, server } = &mut *self.runtime;
+        server.flush(state);
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
     }
 
@@ -228,20 +228,20 @@ impl Pump<'_> {
             return Wait::No;
         }
         let limit = self.sleep_max();
-        if self.runtime.world.settings.idle == Idle::Auto && self.looks_on() {
+        if self.runtime.state.settings.idle == Idle::Auto && self.looks_on() {
             std::hint::spin_loop();
             return Wait::No;
         }
-        let Runtime { world, server } = &mut *self.runtime;
-        match world.settings.idle {
+        let Runtime { state, server } = &mut *self.runtime;
+        match state.settings.idle {
             Idle::Poll => return Wait::No,
             Idle::Spin(duration) => {
                 if server.ring.has_work() {
                     self.idle_since = None;
                     return Wait::No;
                 }
-                let since = *self.idle_since.get_or_insert(world.now);
-                if world.now.saturating_duration_since(since) < duration {
+                let since = *self.idle_since.get_or_insert(state.now);
+                if state.now.saturating_duration_since(since) < duration {
                     std::hint::spin_loop();
                     return Wait::No;
                 }
@@ -249,20 +249,20 @@ impl Pump<'_> {
             }
             Idle::Auto | Idle::Park => {}
         }
-        let bell = world.node.ports[world.id].bell();
+        let bell = state.node.ports[state.id].bell();
         bell.fall_asleep();
         if self.has_mail() {
-            let world = &self.runtime.world;
-            world.node.ports[world.id].bell().wake_up();
+            let state = &self.runtime.state;
+            state.node.ports[state.id].bell().wake_up();
             return Wait::No;
         }
-        self.runtime.world.counters.sleeps += 1;
+        self.runtime.state.counters.sleeps += 1;
         Wait::AtMost(limit)
     }
 
     /// Whether to spin for the next call of a thread that was just answered, rather than to sleep.
     fn looks_on(&mut self) -> bool {
-        let now = self.runtime.world.now;
+        let now = self.runtime.state.now;
         if std::mem::take(&mut self.has_called) {
             if self.looks_since.take().is_some() {
                 self.callers.won();
@@ -280,40 +280,40 @@ impl Pump<'_> {
 
     /// While keys are locked, the message that makes room may be behind any number of others.
     fn may_read_mail(&self) -> bool {
-        self.put_off.len() < PUT_OFF_COUNT_MAX || self.runtime.world.core.has_locks()
+        self.put_off.len() < PUT_OFF_COUNT_MAX || self.runtime.state.core.has_locks()
     }
 
     /// Whether there are messages that may be read, or changes to send to subscribers.
     fn has_mail(&self) -> bool {
-        let may_go_on = !self.put_off.is_empty() && !self.runtime.world.core.is_full();
+        let may_go_on = !self.put_off.is_empty() && !self.runtime.state.core.is_full();
         may_go_on
-            || self.runtime.world.feed.has_more()
+            || self.runtime.state.feed.has_more()
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
     /// The longest time that the core may sleep without an event, counted from the start of the
     /// turn.
     fn sleep_max(&self) -> Duration {
-        let world = &self.runtime.world;
-        let until_tick = self.next_tick.saturating_duration_since(world.now);
-        world.store_sleep_max().map_or(until_tick, |limit| limit.min(until_tick))
+        let state = &self.runtime.state;
+        let until_tick = self.next_tick.saturating_duration_since(state.now);
+        state.store_sleep_max().map_or(until_tick, |limit| limit.min(until_tick))
     }
 
     /// Lets tasks run, and sleeps in the executor if there is no other work.
     async fn run_tasks(&mut self, is_busy: bool) {
         let limit = self.sleep_max();
         self.runtime.submit_io();
-        let Runtime { world, server } = &mut *self.runtime;
+        let Runtime { state, server } = &mut *self.runtime;
         // The output of this turn leaves before the core sleeps.
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
         server.ring.notify(true);
-        world.node.ports[world.id].bell().fall_asleep();
+        state.node.ports[state.id].bell().fall_asleep();
         let has_mail = self.has_mail();
-        let Runtime { world, server } = &mut *self.runtime;
-        let must_stay = is_busy || has_mail || server.ring.has_work() || world.tasks.have_done();
-        let tasks_rest = world.tasks.rest_max();
-        world.tasks.set_locked(world.core.has_locks());
-        world.tasks.lend(world.core.shards.lend());
+        let Runtime { state, server } = &mut *self.runtime;
+        let must_stay = is_busy || has_mail || server.ring.has_work() || state.tasks.have_done();
+        let tasks_rest = state.tasks.rest_max();
+        state.tasks.set_locked(state.core.has_locks());
+        state.tasks.lend(state.core.shards.lend());
         let pause = async {
             if must_stay {
                 return glommio::executor().yield_task_queue_now().await;
@@ -338,9 +338,9 @@ impl Pump<'_> {
                 host.pause(rest, pause).await;
             }
         }
-        let Runtime { world, server } = &mut *self.runtime;
-        world.core.shards.take_back(world.tasks.take_back());
-        world.node.ports[world.id].bell().wake_up();
+        let Runtime { state, server } = &mut *self.runtime;
+        state.core.shards.take_back(state.tasks.take_back());
+        state.node.ports[state.id].bell().wake_up();
         server.ring.notify(false);
         let mut count = [0; 8];
         // Empty unless the ring was active.
@@ -350,13 +350,13 @@ impl Pump<'_> {
     /// Handles messages, a bounded number with a bounded number of requests.
     fn take_messages(&mut self) -> Taken {
         let (mut taken, mut requests) = (0, 0);
-        let effort = self.runtime.world.core.effort().clone();
+        let effort = self.runtime.state.core.effort().clone();
         effort.renew();
         let is_enough = |taken, requests| {
             taken >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
         };
         while !is_enough(taken, requests)
-            && !self.runtime.world.core.is_full()
+            && !self.runtime.state.core.is_full()
             && let Some(message) = self.put_off.pop_front()
         {
             taken += 1;
@@ -366,7 +366,7 @@ impl Pump<'_> {
         while !is_enough(taken, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
             taken += 1;
-            let must_wait = self.runtime.world.core.is_full() || !self.put_off.is_empty();
+            let must_wait = self.runtime.state.core.is_full() || !self.put_off.is_empty();
             if must_wait && is_about_keys(&message) {
                 self.put_off.push_back(message);
             } else {
@@ -375,18 +375,18 @@ impl Pump<'_> {
             }
         }
         if taken > 0 {
-            let world = &self.runtime.world;
-            world.node.ports[world.id].made_room();
+            let state = &self.runtime.state;
+            state.node.ports[state.id].made_room();
         }
         Taken { count: taken, has_more: is_enough(taken, requests) }
     }
 
     fn take_message(&mut self, message: Message) {
-        let Runtime { world, server } = &mut *self.runtime;
+        let Runtime { state, server } = &mut *self.runtime;
         match message {
             Message::Job(job) => {
                 self.has_called = true;
-                world.core.start(job);
+                state.core.start(job);
             }
             Message::Items(call) => {
                 self.has_called = true;
@@ -394,35 +394,35 @@ impl Pump<'_> {
             }
             Message::Call(call) => call(self.runtime),
             Message::Mail(Mail::Requests(mut batch)) => {
-                world.core.serve(&mut batch);
+                state.core.serve(&mut batch);
                 if batch.count() > 0 {
                     // Later work on keys waits behind the rest, which goes on in the next turn.
                     self.put_off.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
             Message::Mail(Mail::Answers(batch)) => {
-                for (waiter, part, bytes) in world.core.take_answers(&batch) {
-                    server.deliver(world, waiter, part, bytes);
+                for (waiter, part, bytes) in state.core.take_answers(&batch) {
+                    server.deliver(state, waiter, part, bytes);
                 }
-                server.wake_stalled(world);
+                server.wake_stalled(state);
             }
-            Message::Mail(Mail::Steps(steps)) => world.core.take_steps(steps),
+            Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
             Message::Adopt(socket, is_secure, address) => {
-                server.adopt(world, (socket, is_secure), address);
+                server.adopt(state, (socket, is_secure), address);
             }
             Message::AdoptPeer(socket, address, target) => {
                 self.runtime.adopt_peer(socket, address, target);
             }
             Message::ClusterState(told) => self.runtime.on_told(*told),
             Message::CoreStopped(core) => {
-                world.core.on_stopped(core);
+                state.core.on_stopped(core);
                 // Its share of new clients is left to the others.
                 server.ring.accept_waiting();
-                server.wake_stalled(world);
+                server.wake_stalled(state);
             }
             Message::Stop => {
                 self.is_stopping = true;
-                world.tasks.stop();
+                state.tasks.stop();
                 server.stop();
             }
         }
@@ -430,31 +430,31 @@ impl Pump<'_> {
 
     /// Hands out the replies of tasks that have ended. Returns whether there were any.
     fn take_done(&mut self) -> bool {
-        let Runtime { world, server } = &mut *self.runtime;
-        if !world.tasks.have_done() {
+        let Runtime { state, server } = &mut *self.runtime;
+        if !state.tasks.have_done() {
             return false;
         }
-        for (waiter, reply) in world.tasks.take_done() {
-            server.deliver_pieces(world, waiter, reply);
+        for (waiter, reply) in state.tasks.take_done() {
+            server.deliver_pieces(state, waiter, reply);
         }
         true
     }
 
     /// Does the periodic work. Returns whether there was any.
     fn run_timers(&mut self) -> bool {
-        let Runtime { world, server } = &mut *self.runtime;
-        if world.now >= self.next_tick {
-            self.next_tick = world.now + TICK;
-            world.turns.tick(world.now);
-            world.rates.look(world.now, &world.counters);
-            world.hot_keys.tick(world.now);
-            if world.id == 0 {
-                world.node.snapshots.keep_schedule(&world.node);
-                world.node.users.refusals.tick(world.now);
+        let Runtime { state, server } = &mut *self.runtime;
+        if state.now >= self.next_tick {
+            self.next_tick = state.now + TICK;
+            state.turns.tick(state.now);
+            state.rates.look(state.now, &state.counters);
+            state.hot_keys.tick(state.now);
+            if state.id == 0 {
+                state.node.snapshots.keep_schedule(&state.node);
+                state.node.users.refusals.tick(state.now);
             }
             server.accept_again();
-            server.check_timeouts(world);
-            if world.paused.is_some_and(|it| it.until <= world.now) {
+            server.check_timeouts(state);
+            if state.paused.is_some_and(|it| it.until <= state.now) {
                 self.runtime.end_pause();
             }
             self.expiry_left = EXPIRY_BUDGET_TICK;
@@ -465,15 +465,15 @@ impl Pump<'_> {
             // turn may.
             loop {
                 self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_PIECE);
-                let collected = world.core.collect_expired(world.time(), EXPIRY_BUDGET_PIECE);
+                let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_PIECE);
                 self.many_expired |= collected >= EXPIRY_BUDGET_PIECE / 16;
                 // A busy core searches one piece per turn, so that the search comes to its end.
-                if self.expiry_left == 0 || world.now.elapsed() >= EXPIRY_TIME_TURN {
+                if self.expiry_left == 0 || state.now.elapsed() >= EXPIRY_TIME_TURN {
                     break true;
                 }
             }
         } else if self.many_expired {
-            let collected = world.core.collect_expired(world.time(), EXPIRY_BUDGET_TURN);
+            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_TURN);
             self.many_expired = collected >= EXPIRY_BUDGET_TURN / 16;
             true
         } else {

@@ -7,10 +7,10 @@ use gridkv_cluster::{Instant, Now};
 use gridkv_core::machine::CoreOutput;
 
 use super::clock::wall_time;
-use super::{Runtime, World};
+use super::{CoreState, Runtime};
 use crate::cluster::replicas::Undelivered;
 
-impl World {
+impl CoreState {
     /// The time of the present turn, as stores count it.
     pub(crate) fn instant(&self) -> Instant {
         let since_start = self.now.saturating_duration_since(self.node.started_at);
@@ -35,24 +35,24 @@ impl Runtime {
     /// Called once a turn, after its commands. Returns whether the stores may have more to do at
     /// once.
     pub(crate) fn turn_stores(&mut self) -> bool {
-        let now = self.world.time();
-        let has_run = self.world.core.turn(now) || self.world.core.has_work();
+        let now = self.state.time();
+        let has_run = self.state.core.turn(now) || self.state.core.has_work();
         self.drain(now);
         if has_run {
-            self.server.wake_stalled(&mut self.world);
+            self.server.wake_stalled(&mut self.state);
         }
         has_run
     }
 
     /// Shows followers the new changes that a crash cannot take back.
     pub(crate) fn show_changes(&mut self) {
-        if let Some(followed) = &self.world.node.followed {
+        if let Some(followed) = &self.state.node.followed {
             // Each shard has its own.
             let shown =
-                self.world.core.shards.iter_mut().filter_map(|it| it.show_changes().then_some(()));
+                self.state.core.shards.iter_mut().filter_map(|it| it.show_changes().then_some(()));
             if shown.count() > 0 {
                 followed.announce();
-                let node = &self.world.node;
+                let node = &self.state.node;
                 followed.cores().for_each(|core| node.ports[core].bell().ring());
             }
         }
@@ -62,17 +62,17 @@ impl Runtime {
     pub(crate) fn drain(&mut self, now: Now) {
         let mut undelivered = VecDeque::new();
         loop {
-            while let Some(output) = self.world.core.poll_output() {
-                let Self { world, server } = self;
+            while let Some(output) = self.state.core.poll_output() {
+                let Self { state, server } = self;
                 match output {
                     CoreOutput::Part(waiter, part, bytes) => {
-                        server.deliver(world, waiter, part, &bytes)
+                        server.deliver(state, waiter, part, &bytes)
                     }
                     CoreOutput::Reply(waiter, reply) => {
-                        server.deliver_pieces(world, waiter, vec![reply])
+                        server.deliver_pieces(state, waiter, vec![reply])
                     }
                     CoreOutput::Declined(waiter, reads) => {
-                        server.on_declined(world, waiter, &reads)
+                        server.on_declined(state, waiter, &reads)
                     }
                     CoreOutput::Decided(connection) => server.release(connection.into()),
                     CoreOutput::Cluster(output) => {
@@ -82,7 +82,7 @@ impl Runtime {
                 }
             }
             let Some(message) = undelivered.pop_front() else { return };
-            self.world.core.replicate(|machine, shards| match message {
+            self.state.core.replicate(|machine, shards| match message {
                 Undelivered::To(node) => machine.on_lost(now, shards, node),
                 Undelivered::Command(id) => machine.on_unsent(now, shards, id),
             });

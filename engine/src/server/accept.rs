@@ -12,7 +12,7 @@ use super::commands::scope::{Presence, ScopeCell};
 use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
 use crate::config::{ClientAddress, ClientCertificates};
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::mailbox::Message;
 
 /// Sent to clients of other machines if the node has no password.
@@ -23,32 +23,36 @@ const PROTECTED: &[u8] =
 impl Server {
     /// Lets a client in, or tells it the reason why not. A client that uses TLS could not read the
     /// text.
-    pub(super) fn on_accepted(&mut self, world: &mut World, (socket, entrance): (OwnedFd, usize)) {
-        let entrance = &world.node.entrances[entrance];
+    pub(super) fn on_accepted(
+        &mut self,
+        state: &mut CoreState,
+        (socket, entrance): (OwnedFd, usize),
+    ) {
+        let entrance = &state.node.entrances[entrance];
         let is_secure = entrance.is_secure;
         let say = |text: &[u8]| {
             // A new socket has room for a line; if it cannot be sent, the client only sees the
             // connection close.
             let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
         };
-        world.counters.connections_received += 1;
-        let ports = &world.node.ports;
-        let core = core_for_newcomer(world);
+        state.counters.connections_received += 1;
+        let ports = &state.node.ports;
+        let core = core_for_newcomer(state);
         let Some(core) = core.filter(|_| !self.is_stopping) else {
-            world.counters.connections_rejected += 1;
+            state.counters.connections_rejected += 1;
             return say(b"-ERR max number of clients reached\r\n");
         };
         let Some(address) = peer_address(&socket, &entrance.address) else { return };
         let is_near = address.ip().to_canonical().is_loopback();
         let is_known =
-            is_secure && world.settings.tls.client_certificates == ClientCertificates::Required;
-        if !is_near && !is_known && world.settings.is_protected && world.node.users.are_open() {
-            world.counters.connections_rejected += 1;
+            is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
+        if !is_near && !is_known && state.settings.is_protected && state.node.users.are_open() {
+            state.counters.connections_rejected += 1;
             return say(PROTECTED);
         }
         ports[core].add_client();
-        if core == world.id {
-            return self.adopt(world, (socket, is_secure), address);
+        if core == state.id {
+            return self.adopt(state, (socket, is_secure), address);
         }
         if ports[core].try_post(Message::Adopt(socket, is_secure, address)).is_err() {
             // Its mailbox is full or its core has stopped: the client may try again.
@@ -59,7 +63,7 @@ impl Server {
     /// Serves a client that was already counted.
     pub(crate) fn adopt(
         &mut self,
-        world: &World,
+        state: &CoreState,
         (socket, is_secure): (OwnedFd, bool),
         address: ClientAddress,
     ) {
@@ -70,25 +74,25 @@ impl Server {
                 local.and_then(|it| it.try_into().ok()).map(ClientAddress::Tcp)
             }
         };
-        self.make_room(world);
+        self.make_room(state);
         let id = self.ring.adopt(socket);
         let client = Client {
-            id: world.node.next_client_id.fetch_add(1, Ordering::Relaxed),
+            id: state.node.next_client_id.fetch_add(1, Ordering::Relaxed),
             address,
             local_address,
             name: Vec::new(),
             library_name: Vec::new(),
             library_version: Vec::new(),
             protocol: Protocol::Resp2,
-            is_authenticated: world.node.users.are_open(),
-            user: world.node.users.get(DEFAULT).unwrap_or_default(),
-            users_version: world.node.users.version(),
+            is_authenticated: state.node.users.are_open(),
+            user: state.node.users.get(DEFAULT).unwrap_or_default(),
+            users_version: state.node.users.version(),
             wrong_password_count: 0,
             reply_mode: ReplyMode::On,
             no_evict: false,
             no_touch: false,
-            connected_at: world.now,
-            active_at: world.now,
+            connected_at: state.now,
+            active_at: state.now,
             last_command: "NULL",
             wants_close: false,
             level: Level::Quorum,
@@ -103,9 +107,9 @@ impl Server {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
         assert!(self.sessions[id.slot()].is_none());
-        let door = world.node.door.as_ref().filter(|_| is_secure);
-        let seal = door.map(|door| door.seal(world.now));
-        self.put(Box::new(Session::new(client, id, (seal, world.now))));
+        let door = state.node.door.as_ref().filter(|_| is_secure);
+        let seal = door.map(|door| door.seal(state.now));
+        self.put(Box::new(Session::new(client, id, (seal, state.now))));
         self.session_count += 1;
     }
 
@@ -117,14 +121,14 @@ impl Server {
 
 /// The core that serves one more client. The kernel gives it to any core, so the least busy core serves it.
 /// When all places are taken, one with strangers does, of which one goes; `None` if there are none.
-fn core_for_newcomer(world: &World) -> Option<usize> {
-    let ports = &world.node.ports;
+fn core_for_newcomer(state: &CoreState) -> Option<usize> {
+    let ports = &state.node.ports;
     // A core that has stopped has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
     let total: usize = running.clone().map(|core| ports[core].client_count()).sum();
-    if total < world.settings.max_clients {
-        let load = |core: &usize| (ports[*core].client_count(), *core != world.id);
-        return running.min_by_key(load).or(Some(world.id));
+    if total < state.settings.max_clients {
+        let load = |core: &usize| (ports[*core].client_count(), *core != state.id);
+        return running.min_by_key(load).or(Some(state.id));
     }
     let strangers = running.map(|core| (ports[core].stranger_count(), core)).max();
     strangers.filter(|(count, _)| *count > 0).map(|(_, core)| core)

@@ -26,7 +26,7 @@ use gridkv_net::ring::ConnectionId;
 use super::Server;
 use super::session::{Phase, Session};
 use crate::changes::{Changes, Found};
-use crate::runtime::World;
+use crate::runtime::CoreState;
 
 /// Prefixes of the channels for events of a key, and for keys of an event.
 const KEYSPACE: &[u8] = b"__keyspace@0__:";
@@ -118,26 +118,26 @@ impl Feed {
 
     /// Subscribes a client to changes from now on.
     pub(crate) fn subscribe(
-        world: &mut World,
+        state: &mut CoreState,
         (client, connection, user): (u64, ConnectionId, &User),
         name: &[u8],
         is_pattern: bool,
     ) -> Result<(), Failure> {
-        let (channels, patterns) = world.feed.counts(client);
+        let (channels, patterns) = state.feed.counts(client);
         if channels + patterns >= NAME_COUNT_MAX {
             let text =
                 format!("ERR a client can subscribe to {NAME_COUNT_MAX} channels and patterns");
             return Err(Failure::text(text));
         }
-        let owner = world.owner(user);
-        let feed = &mut world.feed;
+        let owner = state.owner(user);
+        let feed = &mut state.feed;
         let user = (!user.is_free()).then(|| user.name.clone());
-        feed.count_anew(world.now);
+        feed.count_anew(state.now);
         if let Some(part) = user.as_ref().and_then(|user| feed.users.get(user)) {
             part.check()?;
         }
         if feed.changes.is_none() {
-            feed.changes = Some(Changes::on_core(&world.node, world.id)?);
+            feed.changes = Some(Changes::on_core(&state.node, state.id)?);
         }
         let subscriber = feed.subscribers.entry(client).or_insert_with(|| Subscriber {
             connection,
@@ -300,8 +300,8 @@ fn say(out: &mut Vec<u8>, protocol: Protocol, words: &[&[u8]]) {
 impl Server {
     /// Has all clients follow a change of users: those whose user is gone are disconnected, also if they only listen.
     /// Called each turn.
-    pub(crate) fn visit_users(&mut self, world: &mut World) {
-        let version = world.node.users.version();
+    pub(crate) fn visit_users(&mut self, state: &mut CoreState) {
+        let version = state.node.users.version();
         if self.users_version == version {
             return;
         }
@@ -310,23 +310,23 @@ impl Server {
         for session in self.sessions.iter_mut().flatten() {
             // One in the handshake of TLS is looked at when it sends its first request.
             let is_served = session.phase == Phase::Serving && !session.is_beginning();
-            if is_served && !session.follow_users(world) {
+            if is_served && !session.follow_users(state) {
                 gone.push(session.connection);
             }
         }
         for id in gone {
             let session = self.take(id).expect("it was just visited");
-            self.put_bounded(world, session, 0);
+            self.put_bounded(state, session, 0);
         }
     }
 
     /// Sends subscribers the new changes, up to the bounds of a turn.
-    pub(crate) fn tell_subscribers(&mut self, world: &mut World) {
-        if !world.feed.has_more() {
+    pub(crate) fn tell_subscribers(&mut self, state: &mut CoreState) {
+        if !state.feed.has_more() {
             return;
         }
-        let mut feed = std::mem::take(&mut world.feed);
-        feed.count_anew(world.now);
+        let mut feed = std::mem::take(&mut state.feed);
+        feed.count_anew(state.now);
         let changes = feed.changes.as_mut().expect("there is more");
         let begun_at = Instant::now();
         for _ in 0..CHANGE_COUNT_TURN {
@@ -366,11 +366,11 @@ impl Server {
             .values_mut()
             .filter_map(|it| std::mem::take(&mut it.is_told).then_some(it.connection));
         let told: Vec<ConnectionId> = told.collect();
-        world.feed = feed;
+        state.feed = feed;
         for id in told {
             let session = self.take(id).expect("it was just told");
             let unread_bytes = session.replies.len();
-            self.put_bounded(world, session, unread_bytes);
+            self.put_bounded(state, session, unread_bytes);
         }
     }
 }

@@ -31,7 +31,7 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::latencies::Held;
 use crate::runtime::waits::Reason;
 use crate::strangers::Strangers;
@@ -126,22 +126,22 @@ impl Server {
 
     /// Handles the events of the latest turn of the ring, as many as one turn may. Returns whether
     /// there were any.
-    pub(crate) fn handle_events(&mut self, world: &mut World) -> bool {
+    pub(crate) fn handle_events(&mut self, state: &mut CoreState) -> bool {
         let mut has_served = !self.accepted.is_empty();
-        world.core.effort().renew();
-        self.turn_at = world.now;
-        while !world.core.effort().is_spent()
+        state.core.effort().renew();
+        self.turn_at = state.now;
+        while !state.core.effort().is_spent()
             && let Some(event) = self.ring.next_event()
         {
             has_served = true;
-            let Some(event) = Self::pass_on(world, event) else { continue };
+            let Some(event) = Self::pass_on(state, event) else { continue };
             match event {
-                Event::Received(received) => self.on_received(world, received),
-                Event::Sent(id, buffer) => self.on_sent(world, id, buffer),
+                Event::Received(received) => self.on_received(state, received),
+                Event::Sent(id, buffer) => self.on_sent(state, id, buffer),
                 Event::Ended(id) => self.on_ended(id),
-                Event::Closed(id) => self.on_closed(world, id),
-                Event::Completed(completed) => world.on_completed(completed),
-                Event::Ready(token) => world.ready.push(token),
+                Event::Closed(id) => self.on_closed(state, id),
+                Event::Completed(completed) => state.on_completed(completed),
+                Event::Ready(token) => state.ready.push(token),
                 Event::Accepted { socket, listener } => self.accepted.push_back((socket, listener)),
                 Event::AcceptFailed(error) => {
                     tracing::warn!(%error, "a client could not be accepted: out of descriptors?");
@@ -150,14 +150,14 @@ impl Server {
         }
         for _ in 0..ACCEPT_COUNT_TURN {
             let Some(accepted) = self.accepted.pop_front() else { break };
-            self.on_accepted(world, accepted);
+            self.on_accepted(state, accepted);
         }
-        self.begin_one(world) || has_served
+        self.begin_one(state) || has_served
     }
 
     /// Passes events on connections to peers to the cluster, and returns all others.
-    fn pass_on(world: &mut World, event: Event) -> Option<Event> {
-        let Some(cluster) = &world.cluster else { return Some(event) };
+    fn pass_on(state: &mut CoreState, event: Event) -> Option<Event> {
+        let Some(cluster) = &state.cluster else { return Some(event) };
         let connection = match &event {
             Event::Received(received) => received.connection,
             Event::Sent(id, _) | Event::Ended(id) | Event::Closed(id) => *id,
@@ -166,7 +166,7 @@ impl Server {
         if cluster.links.of_connection(connection).is_none() {
             return Some(event);
         }
-        world.link_events.push(match event {
+        state.link_events.push(match event {
             Event::Received(received) => LinkEvent::Received(received),
             Event::Sent(..) => LinkEvent::Sent,
             _ => LinkEvent::Ended(connection),
@@ -175,18 +175,18 @@ impl Server {
     }
 
     /// Serves connections that have more to do. Returns whether there were any.
-    pub(crate) fn serve_ready(&mut self, world: &mut World) -> bool {
+    pub(crate) fn serve_ready(&mut self, state: &mut CoreState) -> bool {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         // New input has not taken the time of what has waited already.
-        world.core.effort().renew();
-        while !world.core.effort().is_spent()
+        state.core.effort().renew();
+        while !state.core.effort().is_spent()
             && let Some(id) = ready.next()
         {
             if let Some(session) = self.session_mut(id) {
                 session.is_ready = false;
             }
-            self.serve(world, id);
+            self.serve(state, id);
         }
         // Connections that were not served come before those that were.
         let served = std::mem::replace(&mut self.ready, ready.collect());
@@ -195,7 +195,7 @@ impl Server {
     }
 
     /// Serves a connection from the input that was left over.
-    fn serve(&mut self, world: &mut World, id: ConnectionId) {
+    fn serve(&mut self, state: &mut CoreState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_beginning() {
             return self.put(session);
@@ -203,7 +203,7 @@ impl Server {
         let input = std::mem::take(&mut session.input);
         self.input_bytes -= input.len();
         session.replies.lend(&mut self.pool);
-        let (consumed, pause) = session.advance(world, &input);
+        let (consumed, pause) = session.advance(state, &input);
         if consumed < input.len() {
             session.input = rest_of(input, consumed);
             self.input_bytes += session.input.len();
@@ -211,12 +211,12 @@ impl Server {
         self.settle(session, pause);
     }
 
-    fn on_received(&mut self, world: &mut World, received: Received) {
+    fn on_received(&mut self, state: &mut CoreState, received: Received) {
         let id = received.connection;
         let Some(mut session) = self.take(id) else { return self.ring.recycle(received) };
         let bytes = self.ring.bytes(&received);
-        world.counters.input_bytes += bytes.len() as u64;
-        session.client.active_at = world.now;
+        state.counters.input_bytes += bytes.len() as u64;
+        session.client.active_at = state.now;
         session.replies.lend(&mut self.pool);
         let before = session.input.len();
         let pause = if session.is_beginning() {
@@ -224,7 +224,7 @@ impl Server {
             Pause::Input
         } else {
             let plain = session.unseal(bytes);
-            feed(world, &mut session, &plain)
+            feed(state, &mut session, &plain)
         };
         self.ring.recycle(received);
         self.end_intake(session, (before, pause));
@@ -280,24 +280,24 @@ impl Server {
 
     /// Sends all output that is ready, and closes finished connections. Called once a turn, after
     /// all other work.
-    pub(crate) fn flush(&mut self, world: &mut World) {
+    pub(crate) fn flush(&mut self, state: &mut CoreState) {
         // Once for replies up to the limit, and once for requests that were begun before it was reached.
-        let unread_max = world.settings.waiting_limit.saturating_mul(2);
+        let unread_max = state.settings.waiting_limit.saturating_mul(2);
         if self.unread.bytes() > unread_max {
-            self.cut_unread(world, unread_max, world.now);
+            self.cut_unread(state, unread_max, state.now);
         }
-        self.cut_unfinished(world);
-        world.node.ports[world.id].set_stranger_count(self.strangers.len());
-        world.counters.stranger_disconnects = self.strangers.turned_away_count();
+        self.cut_unfinished(state);
+        state.node.ports[state.id].set_stranger_count(self.strangers.len());
+        state.counters.stranger_disconnects = self.strangers.turned_away_count();
         for id in std::mem::take(&mut self.queue) {
             let Some(mut session) = self.take(id) else { continue };
             session.is_queued = false;
-            self.flush_session(world, &mut session);
+            self.flush_session(state, &mut session);
             self.put(session);
         }
     }
 
-    fn flush_session(&mut self, world: &mut World, session: &mut Session) {
+    fn flush_session(&mut self, state: &mut CoreState, session: &mut Session) {
         let id = session.connection;
         if self.ring.is_sending(id) {
             return;
@@ -306,12 +306,12 @@ impl Server {
             return self.ring.send(id, output);
         }
         if session.replies.has_output() {
-            let output = take_output(world, session);
+            let output = take_output(state, session);
             if output.is_empty() {
-                return hold_back(world, session);
+                return hold_back(state, session);
             }
-            world.counters.output_bytes += output.len() as u64;
-            session.output_moved_at = world.now;
+            state.counters.output_bytes += output.len() as u64;
+            session.output_moved_at = state.now;
             let output = session.seal(output);
             if output.is_empty() {
                 // The client is refused before it could be sent a reason.
@@ -331,13 +331,13 @@ impl Server {
             Phase::Finishing if session.input_ended => self.ring.close(id),
             Phase::Finishing => {
                 self.ring.finish_sending(id);
-                session.phase = Phase::Lingering(world.now + LINGER);
+                session.phase = Phase::Lingering(state.now + LINGER);
                 if session.is_paused {
                     session.is_paused = false;
                     self.ring.resume(id);
                 }
             }
-            Phase::Lingering(until) if session.input_ended || until <= world.now => {
+            Phase::Lingering(until) if session.input_ended || until <= state.now => {
                 self.ring.close(id);
             }
             Phase::Lingering(_) => {}
@@ -355,24 +355,24 @@ impl Server {
         self.put(session);
     }
 
-    fn on_sent(&mut self, world: &mut World, id: ConnectionId, buffer: Vec<u8>) {
+    fn on_sent(&mut self, state: &mut CoreState, id: ConnectionId, buffer: Vec<u8>) {
         if self.pool.len() < POOL_COUNT && buffer.capacity() <= POOL_BYTES {
             self.pool.push(buffer);
         }
         if let Some(mut session) = self.take(id) {
             session.sending_bytes = 0;
-            session.output_moved_at = world.now;
+            session.output_moved_at = state.now;
             self.put(session);
         }
-        self.proceed(world, id);
+        self.proceed(state, id);
     }
 
     /// Serves a connection that may have been waiting for its replies.
-    fn proceed(&mut self, world: &mut World, id: ConnectionId) {
+    fn proceed(&mut self, state: &mut CoreState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_paused {
             self.put(session);
-            return self.serve(world, id);
+            return self.serve(state, id);
         }
         let has_output = session.replies.has_output() || session.has_sealed_output();
         let needs_flush = has_output || session.phase != Phase::Serving || session.input_ended;
@@ -399,38 +399,38 @@ impl Server {
         self.put(session);
     }
 
-    fn on_closed(&mut self, world: &mut World, id: ConnectionId) {
+    fn on_closed(&mut self, state: &mut CoreState, id: ConnectionId) {
         let Some(session) = self.take(id) else { return };
         session.client.presence.leave();
-        world.feed.remove(session.client.id);
+        state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
         self.stranger_bytes -= session.stranger_bytes;
         self.strangers.remove(id);
         self.unread.replace(session.counted_bytes, 0);
         self.session_count -= 1;
-        world.node.ports[world.id].remove_client();
+        state.node.ports[state.id].remove_client();
     }
 
     /// Handles the complete reply of a task, in pieces.
     pub(crate) fn deliver_pieces(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         waiter: Waiter,
         pieces: Vec<Vec<u8>>,
     ) {
         let Some(mut session) = self.take(waiter.connection.into()) else { return };
-        world.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
+        state.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
         let complete = session.deliver_pieces(waiter.sequence, pieces);
         let reply_bytes = complete.1;
-        world.complete(complete, &session.client);
-        self.put_bounded(world, session, reply_bytes);
+        state.complete(complete, &session.client);
+        self.put_bounded(state, session, reply_bytes);
     }
 
     /// Handles a piece of a reply that goes on. Returns the number of bytes that the client has not read; `None` if it
     /// is gone.
     pub(crate) fn stream(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         waiter: Waiter,
         piece: Vec<u8>,
     ) -> Option<usize> {
@@ -438,57 +438,68 @@ impl Server {
         session.replies.stream(waiter.sequence, piece);
         let unread_bytes = session.unread_bytes();
         self.put(session);
-        self.proceed_if_idle(world, waiter.connection.into());
+        self.proceed_if_idle(state, waiter.connection.into());
         Some(unread_bytes)
     }
 
     /// Handles a part of a reply from another core or a disk.
-    pub(crate) fn deliver(&mut self, world: &mut World, waiter: Waiter, part: Part, bytes: &[u8]) {
+    pub(crate) fn deliver(
+        &mut self,
+        state: &mut CoreState,
+        waiter: Waiter,
+        part: Part,
+        bytes: &[u8],
+    ) {
         if part == Part::Failed {
-            world.counters.errors.count(bytes);
+            state.counters.errors.count(bytes);
         } else {
-            world.counters.errors.count_reply(bytes);
+            state.counters.errors.count_reply(bytes);
         }
         let Some(mut session) = self.take(waiter.connection.into()) else { return };
         if let Some(complete) = session.deliver(waiter.sequence, part, bytes) {
-            world.complete(complete, &session.client);
+            state.complete(complete, &session.client);
         }
-        self.put_bounded(world, session, bytes.len());
+        self.put_bounded(state, session, bytes.len());
     }
 
     /// Puts back a session that was given a reply or messages, and closes it if those have too many `bytes`.
-    fn put_bounded(&mut self, world: &mut World, mut session: Box<Session>, bytes: usize) {
+    fn put_bounded(&mut self, state: &mut CoreState, mut session: Box<Session>, bytes: usize) {
         let id = session.connection;
-        let is_over = bytes > world.settings.output_limit;
+        let is_over = bytes > state.settings.output_limit;
         if is_over && !matches!(session.phase, Phase::Lingering(_)) {
-            world.counters.output_disconnects += 1;
+            state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "output_limit reached: disconnecting");
-            session.phase = Phase::Lingering(world.now);
+            session.phase = Phase::Lingering(state.now);
             self.ring.close(id);
         }
         self.put(session);
-        self.proceed_if_idle(world, id);
+        self.proceed_if_idle(state, id);
     }
 
     /// Serves reads again that could not run as one transaction.
-    pub(crate) fn on_declined(&mut self, world: &mut World, waiter: Waiter, reads: &Transaction) {
+    pub(crate) fn on_declined(
+        &mut self,
+        state: &mut CoreState,
+        waiter: Waiter,
+        reads: &Transaction,
+    ) {
         let id = waiter.connection.into();
         let Some(session) = self.session_mut(id) else { return };
-        session.on_declined(world, waiter.sequence, reads);
-        self.serve(world, id);
+        session.on_declined(state, waiter.sequence, reads);
+        self.serve(state, id);
     }
 
     /// Like [`Server::proceed`], unless the next completion of a send will do it.
-    fn proceed_if_idle(&mut self, world: &mut World, id: ConnectionId) {
+    fn proceed_if_idle(&mut self, state: &mut CoreState, id: ConnectionId) {
         if !self.ring.is_sending(id) {
-            return self.proceed(world, id);
+            return self.proceed(state, id);
         }
         if let Some(session) = self.session_mut(id)
             && session.is_paused
-            && session.may_go_on(world)
+            && session.may_go_on(state)
         {
-            self.proceed(world, id);
+            self.proceed(state, id);
         }
     }
 
@@ -576,15 +587,15 @@ fn rest_of(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
 }
 
 /// Serves a session from the rest of its input, and from `bytes`, which follow it.
-fn feed(world: &mut World, session: &mut Session, bytes: &[u8]) -> Pause {
+fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
     if session.input.is_empty() {
-        let (consumed, pause) = session.advance(world, bytes);
+        let (consumed, pause) = session.advance(state, bytes);
         session.input.extend_from_slice(&bytes[consumed..]);
         return pause;
     }
     let mut input = std::mem::take(&mut session.input);
     input.extend_from_slice(bytes);
-    let (consumed, pause) = session.advance(world, &input);
+    let (consumed, pause) = session.advance(state, &input);
     if consumed < input.len() {
         session.input = rest_of(input, consumed);
     }
@@ -593,8 +604,8 @@ fn feed(world: &mut World, session: &mut Session, bytes: &[u8]) -> Pause {
 
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long
 /// are logged.
-fn take_output(world: &mut World, session: &mut Session) -> Vec<u8> {
-    let World { core, latencies, counters, now, .. } = world;
+fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
+    let CoreState { core, latencies, counters, now, .. } = state;
     let mut longest = Duration::ZERO;
     let leave = |held: Held, count| {
         latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
@@ -603,17 +614,17 @@ fn take_output(world: &mut World, session: &mut Session) -> Vec<u8> {
         longest = longest.max(took);
     };
     let output = session.replies.take_output(|hold| core.shards.standing(hold), leave);
-    world.note_wait(longest, &[b"(writes that waited for the disk)"], &session.client);
+    state.note_wait(longest, &[b"(writes that waited for the disk)"], &session.client);
     output
 }
 
 /// Registers the hold that a connection's output waits for.
-fn hold_back(world: &mut World, session: &mut Session) {
+fn hold_back(state: &mut CoreState, session: &mut Session) {
     let hold = session.replies.first_hold();
     if session.held_for != hold
         && let Some(hold) = hold
     {
         session.held_for = Some(hold);
-        world.core.hold_connection(hold, session.connection.into());
+        state.core.hold_connection(hold, session.connection.into());
     }
 }

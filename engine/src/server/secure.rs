@@ -14,7 +14,7 @@ use super::Server;
 use super::session::{Phase, Session};
 use crate::config::{CertificateUser, TlsConfig};
 use crate::error::OpenError;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::tls::{Identity, Secure};
 
 #[cfg(feature = "tls")]
@@ -109,19 +109,19 @@ pub(crate) fn identify(_: &TlsConfig) -> Result<Identity, String> {
 
 impl Server {
     /// Continues the handshake of one client. Returns whether there was any.
-    pub(super) fn begin_one(&mut self, world: &mut World) -> bool {
+    pub(super) fn begin_one(&mut self, state: &mut CoreState) -> bool {
         let Some(id) = self.beginning.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
         session.replies.lend(&mut self.pool);
         let sealed = std::mem::take(&mut session.input);
         let plain = session.unseal(&sealed);
         if !session.is_beginning() {
-            session.know_by_certificate(world);
+            session.know_by_certificate(state);
         }
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
         }
-        let pause = super::feed(world, &mut session, &plain);
+        let pause = super::feed(state, &mut session, &plain);
         self.end_intake(session, (sealed.len(), pause));
         true
     }
@@ -144,10 +144,10 @@ impl Server {
 
 impl Session {
     /// Authenticates a client as the user that its certificate names.
-    fn know_by_certificate(&mut self, world: &World) {
-        let wanted = world.settings.tls.user;
+    fn know_by_certificate(&mut self, state: &CoreState) {
+        let wanted = state.settings.tls.user;
         let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, wanted));
-        let user = |name: &String| world.node.users.get(name).filter(|user| user.is_on);
+        let user = |name: &String| state.node.users.get(name).filter(|user| user.is_on);
         if let Some(user) = names.iter().find_map(user) {
             self.client.certified = Some(user.name.clone());
             self.client.user = user;

@@ -17,7 +17,7 @@ use super::Server;
 use super::secure::BEGINNING_MAX;
 use super::session::{Phase, Session};
 use crate::config::ClientAddress;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::mailbox::Port;
 use crate::strangers::{Origin, Rules, Strangers};
 
@@ -59,8 +59,8 @@ impl Server {
     }
 
     /// Makes room for a newcomer that the node counts already.
-    pub(super) fn make_room(&mut self, world: &World) {
-        let (ports, max_clients) = (&world.node.ports, world.settings.max_clients);
+    pub(super) fn make_room(&mut self, state: &CoreState) {
+        let (ports, max_clients) = (&state.node.ports, state.settings.max_clients);
         let count_max = (max_clients / 2 / ports.len()).max(1);
         self.strangers.rules.count_max = count_max;
         self.strangers.rules.count_per_address = count_max;
@@ -83,8 +83,8 @@ impl Server {
     }
 
     /// Disconnects the clients with most bytes of unfinished requests while there are too many of them.
-    pub(super) fn cut_unfinished(&mut self, world: &World) {
-        let limit = world.settings.input_limit;
+    pub(super) fn cut_unfinished(&mut self, state: &CoreState) {
+        let limit = state.settings.input_limit;
         if self.stranger_bytes > STRANGER_BYTES_MAX {
             let why = "ERR too many bytes are held for clients that have not logged in";
             let count = self.cut_largest(self.stranger_bytes, STRANGER_BYTES_MAX, why, |session| {

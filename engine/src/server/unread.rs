@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::session::{Phase, Session};
 use super::{Server, secure};
-use crate::runtime::World;
+use crate::runtime::CoreState;
 
 /// Time after which a client that neither reads nor sends is disconnected, if another one has to wait because of the
 /// unread replies of all.
@@ -14,7 +14,7 @@ impl Server {
     /// Disconnects clients that were still since `since`, while the unread replies of all exceed `limit`. Of those with
     /// at least the average, it takes the one that was still for longest. A client that reads always has a few replies
     /// on their way, and one that is being disconnected may still get its own.
-    pub(super) fn cut_unread(&mut self, world: &mut World, limit: usize, since: Instant) {
+    pub(super) fn cut_unread(&mut self, state: &mut CoreState, limit: usize, since: Instant) {
         let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
         staying.retain(|it| it.unread_bytes() > 0 && !is_leaving(it));
@@ -30,48 +30,48 @@ impl Server {
             }
             let session = staying.swap_remove(at);
             bytes -= session.unread_bytes();
-            world.counters.output_disconnects += 1;
+            state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "waiting_limit reached by unread replies: disconnecting");
-            session.phase = Phase::Lingering(world.now);
+            session.phase = Phase::Lingering(state.now);
             self.ring.close(session.connection);
         }
     }
 
     /// Serves connections again that have waited because too much was waiting in the core, if there
     /// is room.
-    pub(crate) fn wake_if_room(&mut self, world: &mut World) {
-        if self.was_full && !world.is_full() && !world.is_unread() {
+    pub(crate) fn wake_if_room(&mut self, state: &mut CoreState) {
+        if self.was_full && !state.is_full() && !state.is_unread() {
             self.was_full = false;
             self.is_crowded = false;
-            self.wake_stalled(world);
+            self.wake_stalled(state);
         }
     }
 
     /// Serves connections again that have waited for room in the links, or for parked work.
-    pub(crate) fn wake_stalled(&mut self, world: &mut World) {
+    pub(crate) fn wake_stalled(&mut self, state: &mut CoreState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };
-            session.is_stalled = !session.may_go_on(world);
+            session.is_stalled = !session.may_go_on(state);
             if session.is_stalled {
                 self.was_full = true;
                 self.stalled.push(id);
             } else {
-                self.proceed(world, id);
+                self.proceed(state, id);
             }
         }
     }
 
     /// Closes clients that have been silent, or have not read, for too long.
-    pub(crate) fn check_timeouts(&mut self, world: &mut World) {
+    pub(crate) fn check_timeouts(&mut self, state: &mut CoreState) {
         if self.is_crowded
-            && let Some(since) = world.now.checked_sub(CROWDED_MAX)
+            && let Some(since) = state.now.checked_sub(CROWDED_MAX)
         {
-            self.cut_unread(world, world.settings.waiting_limit, since);
+            self.cut_unread(state, state.settings.waiting_limit, since);
         }
-        let silence = world.settings.client_timeout;
-        let unread = world.settings.output_timeout;
-        let now = world.now;
+        let silence = state.settings.client_timeout;
+        let unread = state.settings.output_timeout;
+        let now = state.now;
         self.expire_strangers(now);
         let mut over = Vec::new();
         for session in self.sessions.iter_mut().flatten() {

@@ -202,7 +202,7 @@ pub(crate) fn slots(call: TaskCall) -> Task {
 /// `READONLY`, `READWRITE`, `ASKING`: sent by clients that know of clusters, and without effect,
 /// since any node serves any key.
 pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    check_enabled(&Handle::of_command(&call.world.node))?;
+    check_enabled(&Handle::of_command(&call.state.node))?;
     call.client.scope.divide(None);
     call.reply.ok();
     Ok(())
@@ -313,10 +313,10 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
 
 /// The number of other nodes that have each write of a connection when it is answered.
 fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
-    if !call.world.is_replicated() {
+    if !call.state.is_replicated() {
         return 0;
     }
-    let options = &call.world.settings.cluster;
+    let options = &call.state.settings.cluster;
     let all = options.replica_count;
     let quorum = options.write_quorum.unwrap_or(all / 2 + 1);
     let count = match call.client.level {
@@ -343,8 +343,8 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
     for word in &call.arguments[1..] {
         integer(word)?;
     }
-    let is_durable = call.world.core.shards.have_logs()
-        && call.world.settings.durability == gridkv_storage::Durability::Commit;
+    let is_durable = call.state.core.shards.have_logs()
+        && call.state.settings.durability == gridkv_storage::Durability::Commit;
     let count = if is_durable { replica_count(call) } else { 0 };
     call.reply.array(2);
     call.reply.integer(i64::from(is_durable));

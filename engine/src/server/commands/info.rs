@@ -22,7 +22,7 @@ use crate::runtime::waits::Waits;
 pub(super) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let totals = Totals::collect(&call.handle).await?;
-        let settings = |runtime: &mut Runtime| redis_settings(&runtime.world.settings, None);
+        let settings = |runtime: &mut Runtime| redis_settings(&runtime.state.settings, None);
         let settings = call.handle.on_core(call.core, settings).await?;
         let wanted: Vec<String> =
             call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();

@@ -19,7 +19,7 @@ const COUNT: usize = 10;
 
 /// The keys with the most requests by this node's clients.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
-    let hot = |runtime: &mut Runtime| runtime.world.hot_keys.hot(runtime.world.now);
+    let hot = |runtime: &mut Runtime| runtime.state.hot_keys.hot(runtime.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
@@ -37,7 +37,7 @@ pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
-    let large = |runtime: &mut Runtime| runtime.world.hot_keys.large().to_vec();
+    let large = |runtime: &mut Runtime| runtime.state.hot_keys.large().to_vec();
     let seen = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in seen.into_iter().flatten() {
@@ -48,11 +48,11 @@ pub(crate) async fn big_keys(
     let measure = move |runtime: &mut Runtime| {
         let mut found = Vec::new();
         for bytes in &wanted {
-            let key = Key::new(runtime.world.core.shards.token_key(), bytes);
-            if runtime.world.core.shards.owns(key.token) {
+            let key = Key::new(runtime.state.core.shards.token_key(), bytes);
+            if runtime.state.core.shards.owns(key.token) {
                 found.push((
                     bytes.clone(),
-                    runtime.world.core.shards.of(key.token).record_bytes(key),
+                    runtime.state.core.shards.of(key.token).record_bytes(key),
                 ));
             }
         }
@@ -72,7 +72,7 @@ pub(crate) async fn big_keys(
     }
     if !gone.is_empty() {
         let forget = move |runtime: &mut Runtime| {
-            runtime.world.hot_keys.forget_large(|key| gone.iter().any(|it| it == key));
+            runtime.state.hot_keys.forget_large(|key| gone.iter().any(|it| it == key));
         };
         handle.on_all_cores(forget).await?;
     }

@@ -19,7 +19,7 @@ use crate::runtime::spikes::Spikes;
 /// The latencies of commands, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
     let cores = handle
-        .on_all_cores(|runtime: &mut Runtime| runtime.world.latencies.taken().clone())
+        .on_all_cores(|runtime: &mut Runtime| runtime.state.latencies.taken().clone())
         .await?;
     let mut all = Taken::default();
     cores.iter().for_each(|core| all.add(core));
@@ -27,7 +27,7 @@ pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
 }
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
-    let cores = handle.on_all_cores(|runtime: &mut Runtime| runtime.world.turns.spikes()).await?;
+    let cores = handle.on_all_cores(|runtime: &mut Runtime| runtime.state.turns.spikes()).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -130,7 +130,7 @@ pub(crate) fn reset(call: TaskCall) -> Task {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
         let forget = move |runtime: &mut Runtime| {
             runtime
-                .world
+                .state
                 .turns
                 .forget_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
         };
@@ -147,7 +147,7 @@ pub(crate) fn reset(call: TaskCall) -> Task {
 pub(crate) fn doctor(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
-        let threshold = |runtime: &mut Runtime| runtime.world.settings.latency_threshold;
+        let threshold = |runtime: &mut Runtime| runtime.state.settings.latency_threshold;
         let threshold = call.handle.on_core(call.core, threshold).await?;
         let mut report = String::new();
         let Some(threshold) = threshold else {
@@ -230,7 +230,7 @@ fn entry_count(word: &[u8]) -> Result<usize, Failure> {
 
 async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(), Failure> {
     let entries = move |runtime: &mut Runtime| {
-        runtime.world.slowlog.entries(kind).cloned().collect::<Vec<_>>()
+        runtime.state.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
     let mut all: Vec<SlowEntry> =
         call.handle.on_all_cores(entries).await?.into_iter().flatten().collect();
@@ -256,7 +256,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(
 pub(crate) fn log_len(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
-        let lens = call.handle.on_all_cores(move |runtime| runtime.world.slowlog.len(kind)).await?;
+        let lens = call.handle.on_all_cores(move |runtime| runtime.state.slowlog.len(kind)).await?;
         call.reply(|reply| reply.integer(len_integer(lens.into_iter().sum())));
         Ok(())
     })
@@ -266,7 +266,7 @@ pub(crate) fn log_len(call: TaskCall) -> Task {
 pub(crate) fn log_reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
-        call.handle.on_all_cores(move |runtime| runtime.world.slowlog.clear(kind)).await?;
+        call.handle.on_all_cores(move |runtime| runtime.state.slowlog.clear(kind)).await?;
         call.reply_ok();
         Ok(())
     })

@@ -31,7 +31,7 @@ use gridkv_core::resp::{Protocol, Reply};
 use self::scope::Asker;
 use super::session::Client;
 use crate::handle::Handle;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::tasks::{Pieces, Urgency};
 
 /// A command about the connection.
@@ -49,7 +49,7 @@ pub(crate) enum Handler {
 /// A command about the connection or the node, on the client's own core.
 pub(crate) struct SessionCall<'a, 'r> {
     pub(crate) client: &'a mut Client,
-    pub(crate) world: &'a mut World,
+    pub(crate) state: &'a mut CoreState,
     pub(crate) arguments: &'a [&'a [u8]],
     pub(crate) reply: Reply<'r>,
 }

@@ -222,7 +222,7 @@ pub(super) fn client_list(call: TaskCall) -> Task {
             let describe = |session: &crate::server::session::Session| {
                 let line = describe(
                     &session.client,
-                    &runtime.world,
+                    &runtime.state,
                     (session.memory_bytes(), session.unread_bytes()),
                 );
                 (session.client.id, line)
@@ -323,7 +323,7 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
 /// Closes the selected clients. The client that has sent the command is closed after it has the
 /// reply.
 fn kill_on_core(runtime: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
-    let now = runtime.world.now;
+    let now = runtime.state.now;
     let is_address = |wanted: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
         wanted.as_ref().is_none_or(|wanted| {
             address.is_some_and(|address| address.in_redis().as_bytes() == wanted.as_slice())
@@ -382,7 +382,7 @@ fn check_debug(is_enabled: bool) -> Result<(), Failure> {
 /// `DEBUG PANIC`: ends the core that serves the client, as a bug would, to test how a service
 /// reacts.
 pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    check_debug(call.world.settings.debug_commands)?;
+    check_debug(call.state.settings.debug_commands)?;
     panic!("DEBUG PANIC was asked for by {}", call.client.address);
 }
 
@@ -390,7 +390,7 @@ pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
 pub(super) fn debug_sleep(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_enabled =
-            call.handle.on_core(call.core, |runtime| runtime.world.settings.debug_commands).await?;
+            call.handle.on_core(call.core, |runtime| runtime.state.settings.debug_commands).await?;
         check_debug(is_enabled)?;
         let seconds = text(&call.arguments[2]).parse::<f64>().ok();
         let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());

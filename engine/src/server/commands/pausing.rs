@@ -37,7 +37,7 @@ pub(crate) fn pause(call: TaskCall) -> Task {
         };
         let wanted = Paused { until, all };
         let apply = move |runtime: &mut Runtime| {
-            runtime.world.paused = Some(wanted.and(runtime.world.paused));
+            runtime.state.paused = Some(wanted.and(runtime.state.paused));
         };
         call.handle.on_all_cores(apply).await?;
         call.reply_ok();
@@ -57,7 +57,7 @@ pub(crate) fn unpause(call: TaskCall) -> Task {
 impl Runtime {
     /// Ends the pause, and serves the requests that have waited.
     pub(crate) fn end_pause(&mut self) {
-        self.world.paused = None;
-        self.server.wake_stalled(&mut self.world);
+        self.state.paused = None;
+        self.server.wake_stalled(&mut self.state);
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output 
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
-    gridkv_core::scripts::lua::check(call.world.core.effort().clock(), text)?;
-    call.world.scripts.add(&call.world.node.scripts, text);
+    gridkv_core::scripts::lua::check(call.state.core.effort().clock(), text)?;
+    call.state.scripts.add(&call.state.node.scripts, text);
     call.reply.bulk(digest(text).as_bytes());
     Ok(())
 }
@@ -27,7 +27,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
-        let is_known = call.world.scripts.find(&call.world.node.scripts, digest).is_ok();
+        let is_known = call.state.scripts.find(&call.state.node.scripts, digest).is_ok();
         call.reply.integer(i64::from(is_known));
     }
     Ok(())
@@ -36,7 +36,7 @@ pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
-    call.world.node.scripts.clear();
+    call.state.node.scripts.clear();
     call.reply.ok();
     Ok(())
 }

@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::SessionCall;
 use super::docs::checked_pattern;
 use crate::config::ClientAddress;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::server::session::{Client, ReplyMode};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -72,7 +72,7 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
-    let users = &call.world.node.users;
+    let users = &call.state.node.users;
     let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
     let certified = certified.filter(|user| user.is_on);
     call.client.is_authenticated = certified.is_some() || users.are_open();
@@ -82,7 +82,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_evict = false;
     call.client.no_touch = false;
     call.client.scope.fix(None);
-    call.world.feed.remove(call.client.id);
+    call.state.feed.remove(call.client.id);
     call.client.subscriptions = (0, 0);
     call.client.multi = None;
     call.client.watches.take();
@@ -94,26 +94,26 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
-            if call.world.node.users.are_open() {
+            if call.state.node.users.are_open() {
                 return Err(Failure::text(
                     "ERR AUTH <password> called without any password configured for the default \
                      user. Are you sure your configuration is correct?",
                 ));
             }
-            authenticate(call.client, call.world, b"default", password)?;
+            authenticate(call.client, call.state, b"default", password)?;
         }
-        [user, password] => authenticate(call.client, call.world, user, password)?,
+        [user, password] => authenticate(call.client, call.state, user, password)?,
         _ => return Err(Failure::Syntax),
     }
     call.reply.ok();
     Ok(())
 }
 
-fn authenticate(client: &mut Client, world: &World, user: &[u8], password: &[u8]) -> Result {
-    let Some(found) = world.node.users.authenticate(user, password) else {
-        let known = world.node.users.get(&text(user));
+fn authenticate(client: &mut Client, state: &CoreState, user: &[u8], password: &[u8]) -> Result {
+    let Some(found) = state.node.users.authenticate(user, password) else {
+        let known = state.node.users.get(&text(user));
         let who = (known.as_deref(), client.address.in_redis());
-        world.node.users.refusals.note(Denied::login(), "toplevel", who, world.now);
+        state.node.users.refusals.note(Denied::login(), "toplevel", who, state.now);
         return Err(Failure::WrongPassword);
     };
     client.user = found;
@@ -153,7 +153,7 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
         }
     }
     if let Some((user, password)) = credentials {
-        authenticate(call.client, call.world, user, password)?;
+        authenticate(call.client, call.state, user, password)?;
     }
     if !call.client.is_authenticated {
         return Err(Failure::text(
@@ -167,7 +167,7 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     }
     call.client.protocol = protocol;
     call.reply.set_protocol(protocol);
-    let is_replicated = call.world.is_replicated();
+    let is_replicated = call.state.is_replicated();
     write_hello(&mut call.reply, call.client, is_replicated);
     Ok(())
 }
@@ -202,7 +202,7 @@ pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
 /// `CLIENT INFO`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
-    let line = describe(call.client, call.world, (0, 0));
+    let line = describe(call.client, call.state, (0, 0));
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
 }
@@ -211,10 +211,10 @@ pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
 /// `memory`: all bytes that it takes, and those of replies that it has not read.
 pub(super) fn describe(
     client: &Client,
-    world: &World,
+    state: &CoreState,
     (memory_bytes, unread_bytes): (usize, usize),
 ) -> String {
-    let seconds = |then| world.now.saturating_duration_since(then).as_secs();
+    let seconds = |then| state.now.saturating_duration_since(then).as_secs();
     let local = client.local_address.as_ref().map_or_else(String::new, ClientAddress::in_redis);
     let (sub, psub) = client.subscriptions;
     let mut flags = String::new();
@@ -348,7 +348,7 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let all = super::node::redis_settings(&call.world.settings, call.world.node.tcp_address());
+    let all = super::node::redis_settings(&call.state.settings, call.state.node.tcp_address());
     let matches = |name: &str| {
         patterns.iter().any(|pattern| gridkv_core::glob::matches(pattern, name.as_bytes()))
     };

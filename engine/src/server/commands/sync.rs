@@ -119,7 +119,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     loop {
         let waiter = call.waiter;
         let stream =
-            move |runtime: &mut Runtime| runtime.server.stream(&mut runtime.world, waiter, piece);
+            move |runtime: &mut Runtime| runtime.server.stream(&mut runtime.state, waiter, piece);
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client is gone")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),

@@ -81,7 +81,7 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.is_some() {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
-    call.client.multi = Some(Box::new(Multi::new(&call.world.owner(&call.client.user))));
+    call.client.multi = Some(Box::new(Multi::new(&call.state.owner(&call.client.user))));
     call.reply.ok();
     Ok(())
 }

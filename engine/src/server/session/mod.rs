@@ -38,7 +38,7 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::latencies::{Begun, Held};
 
 pub(crate) use self::client::{Client, ReplyMode};
@@ -196,14 +196,14 @@ impl Session {
 
     /// Serves `input`, which continues the rest of the last call, as far as possible. Returns the
     /// number of bytes that it has finished with, and the reason why it stopped.
-    pub(super) fn advance(&mut self, world: &mut World, input: &[u8]) -> (usize, Pause) {
+    pub(super) fn advance(&mut self, state: &mut CoreState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
             // The remaining requests of a block come before newer input.
             if let Some(mut steps) = self.steps.take() {
                 self.is_in_steps = true;
                 let level = std::mem::replace(&mut self.client.level, steps.level);
-                let (done, pause) = self.serve(world, &steps.bytes[steps.at..]);
+                let (done, pause) = self.serve(state, &steps.bytes[steps.at..]);
                 self.client.level = level;
                 self.is_in_steps = false;
                 steps.at += done;
@@ -212,7 +212,7 @@ impl Session {
                     return (consumed, pause);
                 }
             }
-            let (done, pause) = self.serve(world, &input[consumed..]);
+            let (done, pause) = self.serve(state, &input[consumed..]);
             consumed += done;
             if self.steps.is_none() {
                 return (consumed, pause);
@@ -220,31 +220,31 @@ impl Session {
         }
     }
 
-    fn serve(&mut self, world: &mut World, input: &[u8]) -> (usize, Pause) {
+    fn serve(&mut self, state: &mut CoreState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
             if self.steps.is_some() {
                 return (consumed, Pause::Turn);
             }
             // A command that changes users ends its batch.
-            if self.phase != Phase::Serving || !self.follow_users(world) {
+            if self.phase != Phase::Serving || !self.follow_users(state) {
                 return (input.len(), Pause::Input);
             }
             // Without further input the socket is not paused, which would cost two operations of the ring.
             if consumed == input.len() && self.barrier.is_some() {
                 return (consumed, Pause::Input);
             }
-            if let Some(pause) = self.hindrance(world) {
+            if let Some(pause) = self.hindrance(state) {
                 self.parser = Parser::new();
                 return (consumed, pause);
             }
             if let Some(piecewise) = &self.piecewise {
                 let (command, key) = piecewise.next(&input[consumed..]);
-                let token = world.core.shards.token_key().token(key);
-                if let Some(pause) = blocks(world, command, token) {
+                let token = state.core.shards.token_key().token(key);
+                if let Some(pause) = blocks(state, command, token) {
                     return (consumed, pause);
                 }
-                let Some(len) = self.advance_piecewise(world, &input[consumed..]) else {
+                let Some(len) = self.advance_piecewise(state, &input[consumed..]) else {
                     return (consumed, Pause::Turn);
                 };
                 consumed += len;
@@ -252,11 +252,11 @@ impl Session {
                 continue;
             }
             let mut batch =
-                std::mem::replace(&mut world.batch, ParsedRequests { requests: Vec::new() });
-            let (count, parsed_to, stop) = self.parse(world, input, consumed, &mut batch);
-            let served = self.execute(world, input, &mut batch.requests[..count]);
-            world.batch = batch;
-            self.send_reads(world);
+                std::mem::replace(&mut state.batch, ParsedRequests { requests: Vec::new() });
+            let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
+            let served = self.execute(state, input, &mut batch.requests[..count]);
+            state.batch = batch;
+            self.send_reads(state);
             if let Some((served_to, pause)) = served {
                 // Only a part of the batch has run: the rest is parsed again when there is room.
                 self.parser = Parser::new();
@@ -271,7 +271,7 @@ impl Session {
                 Stop::BatchFull => {}
                 Stop::Incomplete => return (consumed, Pause::Input),
                 Stop::Failed(failure) => {
-                    world.counters.protocol_errors += 1;
+                    state.counters.protocol_errors += 1;
                     self.fail_connection(&failure);
                 }
             }
@@ -280,44 +280,44 @@ impl Session {
 
     /// The reason why no request may be begun now, of any kind.
     #[inline]
-    fn hindrance(&self, world: &World) -> Option<Pause> {
+    fn hindrance(&self, state: &CoreState) -> Option<Pause> {
         if self.piecewise.as_ref().is_some_and(|it| it.has_one_reply()) {
             // A command must not wait for its own reply, which is short.
             return None;
         }
         let waiting_count = self.replies.waiting_count();
         let awaits = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
-        if awaits || self.is_full(world) {
+        if awaits || self.is_full(state) {
             return Some(Pause::Replies);
         }
-        let limit = world.settings.waiting_limit;
-        let is_crowded = world.unread.leave_no_room(self.unread_bytes(), limit);
+        let limit = state.settings.waiting_limit;
+        let is_crowded = state.unread.leave_no_room(self.unread_bytes(), limit);
         is_crowded.then_some(Pause::Crowded)
     }
 
     /// Whether it could go on, if it has paused for its replies.
-    pub(super) fn may_go_on(&self, world: &World) -> bool {
-        self.hindrance(world).is_none()
+    pub(super) fn may_go_on(&self, state: &CoreState) -> bool {
+        self.hindrance(state).is_none()
     }
 
     /// Whether it holds or waits for so many replies that no more may be requested.
     #[inline]
-    fn is_full(&self, world: &World) -> bool {
-        let expected_bytes = world.bytes_of_values(self.replies.waiting_value_count());
+    fn is_full(&self, state: &CoreState) -> bool {
+        let expected_bytes = state.bytes_of_values(self.replies.waiting_value_count());
         self.replies.waiting_count() >= self.window
-            || self.unread_bytes().saturating_add(expected_bytes) >= world.settings.output_limit
+            || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
     }
 
     /// Parses requests from `consumed` on, hashes their keys, and prefetches their records.
     fn parse(
         &mut self,
-        world: &World,
+        state: &CoreState,
         input: &[u8],
         mut consumed: usize,
         batch: &mut ParsedRequests,
     ) -> (usize, usize, Stop) {
-        let limits = self.limits(world);
-        let token_key = world.core.shards.token_key();
+        let limits = self.limits(state);
+        let token_key = state.core.shards.token_key();
         let mut count = 0;
         let mut tokens: SmallVec<[Token; BATCH_COUNT]> = SmallVec::new();
         let stop = loop {
@@ -363,14 +363,14 @@ impl Session {
             }
         };
         if tokens.len() > 1 {
-            world.core.shards.prefetch(&tokens);
+            state.core.shards.prefetch(&tokens);
         }
         (count, consumed, stop)
     }
 
-    fn limits(&self, world: &World) -> Limits {
-        let bulk_bytes_max = world.settings.max_value.max(KEY_BYTES_MAX);
-        let limits = Limits::new(bulk_bytes_max, world.settings.input_limit);
+    fn limits(&self, state: &CoreState) -> Limits {
+        let bulk_bytes_max = state.settings.max_value.max(KEY_BYTES_MAX);
+        let limits = Limits::new(bulk_bytes_max, state.settings.input_limit);
         if self.client.is_authenticated { limits } else { limits.unauthenticated() }
     }
 
@@ -395,7 +395,7 @@ impl Session {
     /// replies.
     fn execute(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         input: &[u8],
         requests: &mut [Parsed],
     ) -> Option<(usize, Option<Pause>)> {
@@ -403,51 +403,51 @@ impl Session {
             if self.phase != Phase::Serving {
                 return None;
             }
-            let joins_reads = self.joins_reads(world, parsed.command, parsed.arguments.len());
-            if self.hindrance(world).is_some() {
+            let joins_reads = self.joins_reads(state, parsed.command, parsed.arguments.len());
+            if self.hindrance(state).is_some() {
                 return Some((parsed.start, None));
             }
-            if world.core.effort().is_spent() {
+            if state.core.effort().is_spent() {
                 return Some((parsed.start, Some(Pause::Turn)));
             }
             if let Some(command) = parsed.command
-                && let Some(pause) = blocks(world, command, parsed.token)
+                && let Some(pause) = blocks(state, command, parsed.token)
             {
                 return Some((parsed.start, Some(pause)));
             }
-            self.awaits_all = !joins_reads && self.must_await_all(world, parsed);
+            self.awaits_all = !joins_reads && self.must_await_all(state, parsed);
             if self.awaits_all {
                 return Some((parsed.start, None));
             }
             let request = &input[parsed.start..parsed.end];
             let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
-            world.counters.commands += 1;
-            world.core.effort().add(Effort::REQUEST + request.len());
+            state.counters.commands += 1;
+            state.core.effort().add(Effort::REQUEST + request.len());
             self.replies.begin();
             let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
-                self.refuse_unknown(world, &arguments);
+                self.refuse_unknown(state, &arguments);
                 continue;
             };
             self.client.last_command = command.name;
-            let (bytes_before, errors_before) = (self.replies.len(), world.counters.errors.total);
+            let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
             if let Some(failure) = self.obstacle(command, arguments.len()) {
-                self.refuse(world, &failure);
+                self.refuse(state, &failure);
             } else if !self.client.user.is_free()
                 && let Err(denied) = self.client.user.check(command, &arguments)
             {
-                self.deny(world, denied);
+                self.deny(state, denied);
             } else {
-                world.latencies.begin(command);
+                state.latencies.begin(command);
                 let about = self.about(command, parsed.token);
-                self.admit(world, about, command, &arguments, request.len());
+                self.admit(state, about, command, &arguments, request.len());
             }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
-            let has_failed = world.counters.errors.total > errors_before;
-            world.latencies.end(request.len(), reply_bytes, has_failed);
-            world.note_sizes((request.len(), reply_bytes), &arguments, &self.client);
+            let has_failed = state.counters.errors.total > errors_before;
+            state.latencies.end(request.len(), reply_bytes, has_failed);
+            state.note_sizes((request.len(), reply_bytes), &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
-                world.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
+                state.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
             }
             if let Some(piecewise) = &mut self.piecewise {
                 // The request stays at the front of the input until all of it is done.
@@ -464,9 +464,9 @@ impl Session {
     /// Tasks and transactions reach other cores on ways of their own, which could be faster, so earlier requests are
     /// answered first.
     #[inline]
-    fn must_await_all(&self, world: &World, parsed: &Parsed) -> bool {
+    fn must_await_all(&self, state: &CoreState, parsed: &Parsed) -> bool {
         let has_own_way = |command: &Command| {
-            command.has_own_way() || reads::is_isolated(world, command, parsed.arguments.len())
+            command.has_own_way() || reads::is_isolated(state, command, parsed.arguments.len())
         };
         self.replies.waiting_count() > 0
             && (self.is_in_steps || parsed.command.is_some_and(has_own_way))
@@ -537,17 +537,17 @@ impl Session {
     /// Looks up the client's user again if users have changed. Returns `false` if the client is disconnected, because
     /// its user is gone.
     #[inline]
-    pub(super) fn follow_users(&mut self, world: &World) -> bool {
-        if world.node.users.version() != self.client.users_version {
-            self.look_up_user(world);
+    pub(super) fn follow_users(&mut self, state: &CoreState) -> bool {
+        if state.node.users.version() != self.client.users_version {
+            self.look_up_user(state);
         }
         self.phase == Phase::Serving
     }
 
     #[cold]
-    fn look_up_user(&mut self, world: &World) {
-        self.client.users_version = world.node.users.version();
-        match world.node.users.get(&self.client.user.name) {
+    fn look_up_user(&mut self, state: &CoreState) {
+        self.client.users_version = state.node.users.version();
+        match state.node.users.get(&self.client.user.name) {
             Some(user) if user.is_on => self.client.user = user,
             _ if !self.client.is_authenticated => {}
             _ => self.fail_connection(&Failure::text("ERR the user of this connection is gone")),
@@ -555,34 +555,34 @@ impl Session {
     }
 
     /// Answers a request whose command there is not.
-    fn refuse_unknown(&mut self, world: &mut World, arguments: &[&[u8]]) {
+    fn refuse_unknown(&mut self, state: &mut CoreState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // The lines after it may be requests that a web page has chosen.
             self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
         } else {
-            self.refuse(world, &unknown_command(arguments));
+            self.refuse(state, &unknown_command(arguments));
         }
     }
 
     /// Answers a request that the client's user may not send.
     #[cold]
-    fn deny(&mut self, world: &mut World, denied: Denied) {
+    fn deny(&mut self, state: &mut CoreState, denied: Denied) {
         let failure = denied.failure(&self.client.user);
-        self.note_refusal(world, denied, "toplevel");
-        self.refuse(world, &failure);
+        self.note_refusal(state, denied, "toplevel");
+        self.refuse(state, &failure);
     }
 
-    fn note_refusal(&self, world: &World, denied: Denied, context: &'static str) {
+    fn note_refusal(&self, state: &CoreState, denied: Denied, context: &'static str) {
         let who = (Some(&*self.client.user), self.client.address.in_redis());
-        world.node.users.refusals.note(denied, context, who, world.now);
+        state.node.users.refusals.note(denied, context, who, state.now);
     }
 
     fn is_mute(&self) -> bool {
         matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
     }
 
-    fn refuse(&mut self, world: &mut World, failure: &Failure) {
-        world.counters.errors.count(failure.to_string());
+    fn refuse(&mut self, state: &mut CoreState, failure: &Failure) {
+        state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_broken = true;
         }
@@ -628,8 +628,8 @@ impl Session {
 /// The reason why a command on a key has to wait before it is begun. Other commands are always
 /// served, so that a core with a slow disk or neighbour can still be asked for its state.
 #[inline]
-fn blocks(world: &World, command: &Command, token: Token) -> Option<Pause> {
-    if let Some(paused) = world.paused
+fn blocks(state: &CoreState, command: &Command, token: Token) -> Option<Pause> {
+    if let Some(paused) = state.paused
         && paused.holds_up(command)
     {
         return Some(Pause::Room);
@@ -637,14 +637,14 @@ fn blocks(world: &World, command: &Command, token: Token) -> Option<Pause> {
     if command.keys.first == 0 {
         return None;
     }
-    if world.is_full() {
+    if state.is_full() {
         return Some(Pause::Full);
     }
-    if command.is_barrier() || world.core.shards.layout().core_count == 1 {
+    if command.is_barrier() || state.core.shards.layout().core_count == 1 {
         return None;
     }
-    let core = world.core.shards.core_of(token);
-    if world.core.has_room_for(core) { None } else { Some(Pause::Room) }
+    let core = state.core.shards.core_of(token);
+    if state.core.has_room_for(core) { None } else { Some(Pause::Room) }
 }
 
 enum Stop {

@@ -13,7 +13,7 @@ use gridkv_core::wait::Done;
 
 use super::transaction::Steps;
 use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
-use crate::runtime::World;
+use crate::runtime::CoreState;
 
 /// Most bytes of values that are read as one.
 const VALUE_BYTES_MAX: usize = 8 << 20;
@@ -28,10 +28,10 @@ pub(super) enum Reads {
 
 /// Whether a request is such a read.
 #[inline]
-pub(super) fn is_isolated(world: &World, command: &Command, word_count: usize) -> bool {
+pub(super) fn is_isolated(state: &CoreState, command: &Command, word_count: usize) -> bool {
     command.reads_each()
         && (3..=ATOMIC_WORD_COUNT_MAX).contains(&word_count)
-        && !world.is_replicated()
+        && !state.is_replicated()
 }
 
 impl Session {
@@ -39,7 +39,7 @@ impl Session {
     #[inline]
     pub(super) fn joins_reads(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: Option<&Command>,
         word_count: usize,
     ) -> bool {
@@ -47,10 +47,10 @@ impl Session {
             return false;
         }
         // A refusal could not take its place between the replies.
-        let joins = command.is_some_and(|command| is_isolated(world, command, word_count))
+        let joins = command.is_some_and(|command| is_isolated(state, command, word_count))
             && self.client.user.is_free();
         if !joins {
-            self.send_reads(world);
+            self.send_reads(state);
         }
         joins
     }
@@ -58,7 +58,7 @@ impl Session {
     /// Runs a read as one, or collects it. Returns false if it has to be served key by key.
     pub(super) fn read_isolated(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         words: &[&[u8]],
     ) -> bool {
@@ -76,11 +76,11 @@ impl Session {
         if self.client.reply_mode != ReplyMode::On {
             return false;
         }
-        let limit = world.settings.output_limit.min(world.settings.waiting_limit);
+        let limit = state.settings.output_limit.min(state.settings.waiting_limit);
         let (bytes_max, protocol) = (VALUE_BYTES_MAX.min(limit / 2), self.client.protocol);
         let out = self.replies.buffer();
         let before = out.len();
-        match world
+        match state
             .core
             .attempt_atomic(AtomicRequest { command, words, protocol, rights: None }, out)
         {
@@ -88,13 +88,13 @@ impl Session {
                 out.truncate(before);
                 return false;
             }
-            Some(Done { hold, .. }) => self.end_local(world, before, Part::Reply, hold),
+            Some(Done { hold, .. }) => self.end_local(state, before, Part::Reply, hold),
             None => {
                 let mut reads = Box::new(Transaction::of(command, words));
                 (reads.protocol, reads.declined_above) = (protocol, Some(bytes_max));
-                self.reads = Reads::Collected(reads, self.wait(world, Gather::One, 1, &words[1..]));
+                self.reads = Reads::Collected(reads, self.wait(state, Gather::One, 1, &words[1..]));
                 if self.is_in_steps {
-                    self.send_reads(world);
+                    self.send_reads(state);
                 }
             }
         }
@@ -103,19 +103,19 @@ impl Session {
 
     /// Sends the collected reads. Later requests wait for their replies.
     #[inline]
-    pub(super) fn send_reads(&mut self, world: &mut World) {
+    pub(super) fn send_reads(&mut self, state: &mut CoreState) {
         if matches!(self.reads, Reads::Collected(..))
             && let Reads::Collected(reads, waiter) = std::mem::replace(&mut self.reads, Reads::None)
         {
             self.barrier = Some(waiter.sequence);
-            world.core.begin(*reads, waiter);
+            state.core.begin(*reads, waiter);
         }
     }
 
     /// Puts declined reads before the rest of the input.
     pub(in crate::server) fn on_declined(
         &mut self,
-        world: &World,
+        state: &CoreState,
         sequence: u64,
         reads: &Transaction,
     ) {
@@ -125,6 +125,6 @@ impl Session {
         }
         let mut bytes = reads.encode();
         bytes.extend(self.steps.iter().flat_map(|steps| &steps.bytes[steps.at..]));
-        self.steps = Some(Steps::new(world, bytes, self.client.level));
+        self.steps = Some(Steps::new(state, bytes, self.client.level));
     }
 }

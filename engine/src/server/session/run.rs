@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
 use crate::handle::Handle;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::runtime::tasks::{Urgency, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
 
@@ -54,41 +54,41 @@ impl Session {
     /// Runs one request, and times it if it can be slow.
     pub(super) fn begin(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         about: About,
         arguments: &[&[u8]],
         request_bytes: usize,
     ) {
         let command = about.command;
         if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
-            return self.run(world, about, arguments);
+            return self.run(state, about, arguments);
         }
         let before = Instant::now();
-        self.run(world, about, arguments);
+        self.run(state, about, arguments);
         let took = before.elapsed();
-        world.core.effort().add_time(took);
-        world.turns.note_command(command.name, took);
-        world.note_time(took, arguments, &self.client);
+        state.core.effort().add_time(took);
+        state.turns.note_command(command.name, took);
+        state.note_time(took, arguments, &self.client);
     }
 
-    pub(super) fn run(&mut self, world: &mut World, about: About, arguments: &[&[u8]]) {
+    pub(super) fn run(&mut self, state: &mut CoreState, about: About, arguments: &[&[u8]]) {
         let command = about.command;
         match command.run {
-            Run::Key(_) => self.run_key(world, about, arguments),
-            Run::Each(each) => self.run_each(world, command, each, arguments),
+            Run::Key(_) => self.run_key(state, about, arguments),
+            Run::Each(each) => self.run_each(state, command, each, arguments),
             Run::Container | Run::Session | Run::Task => {
-                self.run_handler(world, command, arguments)
+                self.run_handler(state, command, arguments)
             }
-            Run::Exec => self.exec(world),
-            Run::With => self.run_with(world, arguments),
+            Run::Exec => self.exec(state),
+            Run::With => self.run_with(state, arguments),
             Run::Subscribe { begins: true, are_patterns } => {
-                self.subscribe(world, arguments, are_patterns);
+                self.subscribe(state, arguments, are_patterns);
             }
             Run::Subscribe { begins: false, are_patterns } => {
-                self.unsubscribe(world, arguments, are_patterns);
+                self.unsubscribe(state, arguments, are_patterns);
             }
             Run::Digest => unreachable!("it was replaced by its script"),
-            Run::Joint(_) => self.run_atomic(world, command, arguments),
+            Run::Joint(_) => self.run_atomic(state, command, arguments),
         }
     }
 
@@ -96,19 +96,19 @@ impl Session {
     /// request, or of one part of it.
     pub(super) fn wait(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         gather: Gather,
         part_count: u32,
         words: &[&[u8]],
     ) -> Waiter {
-        let (protocol, begun) = (self.client.protocol, world.latencies.later(words));
+        let (protocol, begun) = (self.client.protocol, state.latencies.later(words));
         let sequence = self.replies.wait(gather, protocol, part_count, self.is_mute(), begun);
         self.waiter(sequence)
     }
 
     /// The same, for a reply that later requests wait for.
-    pub(super) fn wait_alone(&mut self, world: &mut World, words: &[&[u8]]) -> Waiter {
-        let waiter = self.wait(world, Gather::One, 1, words);
+    pub(super) fn wait_alone(&mut self, state: &mut CoreState, words: &[&[u8]]) -> Waiter {
+        let waiter = self.wait(state, Gather::One, 1, words);
         self.barrier = Some(waiter.sequence);
         waiter
     }
@@ -126,40 +126,40 @@ impl Session {
     /// Runs a command about the connection, or starts the task of a command.
     pub(super) fn run_handler(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         arguments: &[&[u8]],
     ) {
-        let handler = world.node.handlers[place_of(command)];
+        let handler = state.node.handlers[place_of(command)];
         let (run, urgency) = match handler.expect("a command that needs a handler has one") {
-            Handler::Session(run) => return self.run_session(world, arguments, run),
+            Handler::Session(run) => return self.run_session(state, arguments, run),
             Handler::Task(run, urgency) => (run, urgency),
         };
         let protocol = self.client.protocol;
-        let waiter = self.wait_alone(world, arguments);
+        let waiter = self.wait_alone(state, arguments);
         let call = TaskCall {
             waiter,
-            core: world.id,
+            core: state.id,
             arguments: arguments.iter().map(|argument| argument.to_vec()).collect(),
             protocol,
             client_id: self.client.id,
-            client: self.client.asker(world.owner(&self.client.user)),
-            handle: Handle::of_command(&world.node).at_level(self.client.level),
+            client: self.client.asker(state.owner(&self.client.user)),
+            handle: Handle::of_command(&state.node).at_level(self.client.level),
             out: Rc::default(),
             pieces: Rc::default(),
         };
-        world.tasks.spawn(waiter, (urgency, command.name), call.reply_of(run));
+        state.tasks.spawn(waiter, (urgency, command.name), call.reply_of(run));
     }
 
     /// Answers a wrong password, each time with a longer delay.
-    fn refuse_later(&mut self, world: &mut World, failure: &Failure) {
+    fn refuse_later(&mut self, state: &mut CoreState, failure: &Failure) {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let waiter = self.wait_alone(world, &[]);
+        let waiter = self.wait_alone(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
-        world.tasks.spawn(waiter, (Urgency::Client, "auth"), async move {
+        state.tasks.spawn(waiter, (Urgency::Client, "auth"), async move {
             pause(delay).await;
             vec![reply]
         });
@@ -167,21 +167,21 @@ impl Session {
 
     fn run_session(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         arguments: &[&[u8]],
         run: impl FnOnce(&mut SessionCall<'_, '_>) -> Result<(), Failure>,
     ) {
         let out = self.replies.buffer();
         let before = out.len();
         let reply = Reply::new(out, self.client.protocol);
-        let call = &mut SessionCall { client: &mut self.client, world, arguments, reply };
+        let call = &mut SessionCall { client: &mut self.client, state, arguments, reply };
         if let Err(failure) = run(call) {
             let out = self.replies.buffer();
             out.truncate(before);
             if failure == Failure::WrongPassword {
-                return self.refuse_later(world, &failure);
+                return self.refuse_later(state, &failure);
             }
-            world.counters.errors.count(failure.to_string());
+            state.counters.errors.count(failure.to_string());
             Reply::new(out, self.client.protocol).error(failure);
         }
         if self.is_mute() {
@@ -191,31 +191,37 @@ impl Session {
 
     /// Runs a request on one key, or a part with a reply of its own.
     #[inline]
-    fn run_key(&mut self, world: &mut World, about: About, arguments: &[&[u8]]) {
+    fn run_key(&mut self, state: &mut CoreState, about: About, arguments: &[&[u8]]) {
         let waiter = self.waiter(self.replies.next_sequence());
         let out = self.replies.buffer();
         let before = out.len();
         if let Some(Done { result, hold }) =
-            world.core.run(about, arguments, Asker::Client(waiter), out)
+            state.core.run(about, arguments, Asker::Client(waiter), out)
         {
-            return self.end_local(world, before, result, hold);
+            return self.end_local(state, before, result, hold);
         }
-        world.counters.forwarded += u64::from(!world.core.shards.owns(about.token));
-        let reserved = self.wait(world, about.command.gather_of(arguments), 1, arguments);
+        state.counters.forwarded += u64::from(!state.core.shards.owns(about.token));
+        let reserved = self.wait(state, about.command.gather_of(arguments), 1, arguments);
         assert_eq!(reserved, waiter, "a late reply has the place that the core was told");
     }
 
     /// Runs one part of the reply `sequence`.
-    fn run_part(&mut self, world: &mut World, about: About, arguments: &[&[u8]], sequence: u64) {
+    fn run_part(
+        &mut self,
+        state: &mut CoreState,
+        about: About,
+        arguments: &[&[u8]],
+        sequence: u64,
+    ) {
         let (asker, mut out) = (Asker::Client(self.waiter(sequence)), Vec::new());
-        match world.core.run(about, arguments, asker, &mut out) {
-            None => world.counters.forwarded += u64::from(!world.core.shards.owns(about.token)),
+        match state.core.run(about, arguments, asker, &mut out) {
+            None => state.counters.forwarded += u64::from(!state.core.shards.owns(about.token)),
             Some(Done { result, hold: None }) => {
                 if let Some(complete) = self.replies.deliver(sequence, result, &out) {
-                    world.complete(complete, &self.client);
+                    state.complete(complete, &self.client);
                 }
             }
-            Some(done) => world.core.answer_when_durable(asker, &done, &out),
+            Some(done) => state.core.answer_when_durable(asker, &done, &out),
         }
     }
 
@@ -223,14 +229,14 @@ impl Session {
     #[inline]
     pub(super) fn end_local(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         before: usize,
         part: Part,
         hold: Option<Hold>,
     ) {
         if part == Part::Failed {
             let out = self.replies.buffer();
-            world.counters.errors.count(&out[before..]);
+            state.counters.errors.count(&out[before..]);
             let failure = text(&out[before..]);
             out.truncate(before);
             Reply::new(out, self.client.protocol).error(failure);
@@ -239,27 +245,27 @@ impl Session {
             self.replies.buffer().truncate(before);
         }
         if let Some(hold) = hold {
-            self.replies.hold(before, hold, world.latencies.held());
+            self.replies.hold(before, hold, state.latencies.held());
         }
     }
 
     /// Runs a command over many keys: at once if they are few, otherwise piece by piece.
     fn run_each(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         each: Each,
         arguments: &[&[u8]],
     ) {
-        if reads::is_isolated(world, command, arguments.len())
-            && self.read_isolated(world, command, arguments)
+        if reads::is_isolated(state, command, arguments.len())
+            && self.read_isolated(state, command, arguments)
         {
             return;
         }
         let protocol = self.client.protocol;
         let key_count = command.key_indexes(arguments.len()).count();
         if matches!(each, Each::Set) && arguments.len().is_multiple_of(2) {
-            return self.refuse(world, &Failure::Arity(command.name.to_owned()));
+            return self.refuse(state, &Failure::Arity(command.name.to_owned()));
         }
         let sequence = match each {
             Each::Values => {
@@ -271,12 +277,12 @@ impl Session {
             Each::Count(_) | Each::Set => {
                 let gather = if matches!(each, Each::Set) { Gather::Done } else { Gather::Count };
                 let parts = u32::try_from(key_count).expect("bounded by the parser");
-                Some(self.wait(world, gather, parts, &arguments[1..]).sequence)
+                Some(self.wait(state, gather, parts, &arguments[1..]).sequence)
             }
         };
         let mut next = 1;
         if key_count <= KEY_COUNT_MAX {
-            next += self.treat_keys(world, command, &arguments[1..], sequence);
+            next += self.treat_keys(state, command, &arguments[1..], sequence);
             if next == arguments.len() {
                 return;
             }
@@ -287,14 +293,18 @@ impl Session {
 
     /// Handles the next keys of a command over very many, whose request is at the front of `input`.
     /// Returns the request's length when all keys are done.
-    pub(super) fn advance_piecewise(&mut self, world: &mut World, input: &[u8]) -> Option<usize> {
+    pub(super) fn advance_piecewise(
+        &mut self,
+        state: &mut CoreState,
+        input: &[u8],
+    ) -> Option<usize> {
         let mut piecewise = self.piecewise.take()?;
         let Piecewise { command, next, sequence, len, .. } = *piecewise;
         let keys = piecewise.request.len() - next;
         let count = keys.min(KEY_COUNT_MAX * command.keys.step);
         let arguments: Vec<&[u8]> =
             (next..next + count).map(|index| piecewise.request.get(index, input)).collect();
-        let treated = self.treat_keys(world, command, &arguments, sequence);
+        let treated = self.treat_keys(state, command, &arguments, sequence);
         if treated == keys {
             return Some(len);
         }
@@ -308,7 +318,7 @@ impl Session {
     /// must leave first.
     fn treat_keys(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         arguments: &[&[u8]],
         sequence: Option<u64>,
@@ -317,26 +327,26 @@ impl Session {
         let (mut next, mut bytes) = (0, 0);
         for keys in arguments.chunks(step * BATCH_COUNT) {
             let tokens: SmallVec<[Token; BATCH_COUNT]> =
-                keys.chunks(step).map(|it| world.core.shards.token_key().token(it[0])).collect();
-            world.core.shards.prefetch(&tokens);
+                keys.chunks(step).map(|it| state.core.shards.token_key().token(it[0])).collect();
+            state.core.shards.prefetch(&tokens);
             for (token, part) in tokens.into_iter().zip(keys.chunks(step)) {
                 // The first key is always handled: whether it may be was checked before.
-                let core = world.core.shards.core_of(token);
+                let core = state.core.shards.core_of(token);
                 let is_over = bytes >= KEY_BYTES_TURN
-                    || world.core.effort().is_spent()
-                    || world.is_full()
-                    || !world.core.has_room_for(core);
-                if next > 0 && (is_over || (sequence.is_none() && self.is_full(world))) {
+                    || state.core.effort().is_spent()
+                    || state.is_full()
+                    || !state.core.has_room_for(core);
+                if next > 0 && (is_over || (sequence.is_none() && self.is_full(state))) {
                     return next;
                 }
                 next += part.len();
                 bytes += part.iter().map(|it| it.len()).sum::<usize>();
                 let about = self.about(command, token);
                 if let Some(sequence) = sequence {
-                    self.run_part(world, about, part, sequence);
+                    self.run_part(state, about, part, sequence);
                 } else {
                     self.replies.begin();
-                    self.run_key(world, about, part);
+                    self.run_key(state, about, part);
                 }
             }
         }

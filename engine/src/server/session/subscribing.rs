@@ -5,7 +5,7 @@ use gridkv_core::commands::{Command, Run, text};
 use gridkv_core::resp::Reply;
 
 use super::Session;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::server::feed::{Feed, is_served};
 
 /// Whether a client with subscriptions may send it in RESP2.
@@ -25,44 +25,49 @@ pub(super) fn deaf_to(command: &Command) -> Failure {
 
 impl Session {
     /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`
-    pub(super) fn subscribe(&mut self, world: &mut World, words: &[&[u8]], are_patterns: bool) {
+    pub(super) fn subscribe(&mut self, state: &mut CoreState, words: &[&[u8]], are_patterns: bool) {
         if let Some(silent) = words[1..].iter().find(|name| !is_served(name, are_patterns)) {
             let failure = format!(
                 "ERR nothing is ever said on '{}': there are __keyspace@0__:KEY and __keyevent@0__:EVENT",
                 text(silent)
             );
-            return self.refuse(world, &Failure::text(failure));
+            return self.refuse(state, &Failure::text(failure));
         }
         for name in &words[1..] {
             let who = (self.client.id, self.connection, &*self.client.user);
-            if let Err(failure) = Feed::subscribe(world, who, name, are_patterns) {
-                return self.refuse(world, &failure);
+            if let Err(failure) = Feed::subscribe(state, who, name, are_patterns) {
+                return self.refuse(state, &failure);
             }
             let kind = if are_patterns { "psubscribe" } else { "subscribe" };
-            self.note_subscription(world, kind, Some(name));
+            self.note_subscription(state, kind, Some(name));
         }
     }
 
     /// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE [pattern ...]`: without arguments, ends all
     /// subscriptions.
-    pub(super) fn unsubscribe(&mut self, world: &mut World, words: &[&[u8]], are_patterns: bool) {
+    pub(super) fn unsubscribe(
+        &mut self,
+        state: &mut CoreState,
+        words: &[&[u8]],
+        are_patterns: bool,
+    ) {
         let names = match words {
-            [_] => world.feed.names(self.client.id, are_patterns),
+            [_] => state.feed.names(self.client.id, are_patterns),
             _ => words[1..].iter().map(|name| name.to_vec()).collect(),
         };
         let kind = if are_patterns { "punsubscribe" } else { "unsubscribe" };
         if names.is_empty() {
-            self.note_subscription(world, kind, None);
+            self.note_subscription(state, kind, None);
         }
         for name in names {
-            world.feed.unsubscribe(self.client.id, &name, are_patterns);
-            self.note_subscription(world, kind, Some(&name));
+            state.feed.unsubscribe(self.client.id, &name, are_patterns);
+            self.note_subscription(state, kind, Some(&name));
         }
     }
 
     /// Replies with the change of a subscription, and the number of subscriptions.
-    fn note_subscription(&mut self, world: &World, kind: &str, name: Option<&[u8]>) {
-        let counts = world.feed.counts(self.client.id);
+    fn note_subscription(&mut self, state: &CoreState, kind: &str, name: Option<&[u8]>) {
+        let counts = state.feed.counts(self.client.id);
         self.client.subscriptions = counts;
         if self.is_mute() {
             return;

@@ -19,7 +19,7 @@ use gridkv_core::wait::Done;
 use smallvec::SmallVec;
 
 use super::Session;
-use crate::runtime::World;
+use crate::runtime::CoreState;
 use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{is_run_within, may_be_queued};
 
@@ -35,8 +35,8 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    pub(super) fn new(world: &World, bytes: Vec<u8>, level: Level) -> Self {
-        let weight = world.kept.all.weigh(bytes.len());
+    pub(super) fn new(state: &CoreState, bytes: Vec<u8>, level: Level) -> Self {
+        let weight = state.kept.all.weigh(bytes.len());
         Self { bytes, at: 0, level, _weight: weight }
     }
 }
@@ -46,7 +46,7 @@ impl Session {
     /// client has named.
     pub(super) fn admit(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         about: About,
         named: &'static Command,
         words: &[&[u8]],
@@ -54,7 +54,7 @@ impl Session {
     ) {
         let command = about.command;
         if matches!(command.run, Run::Digest) {
-            return match world.scripts.find(&world.node.scripts, words[1]) {
+            return match state.scripts.find(&state.node.scripts, words[1]) {
                 Ok(script) => {
                     let name: &[u8] =
                         if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
@@ -62,45 +62,45 @@ impl Session {
                     let mut words: Words<'_> = words.into();
                     (words[0], words[1]) = (name, &script);
                     self.admit(
-                        world,
+                        state,
                         About { command: eval, ..about },
                         named,
                         &words,
                         request_bytes,
                     );
                 }
-                Err(failure) => self.refuse(world, &failure),
+                Err(failure) => self.refuse(state, &failure),
             };
         }
         // One that was named by its digest is known.
         if command.is_script() && !matches!(named.run, Run::Digest) {
-            world.scripts.add(&world.node.scripts, words[1]);
+            state.scripts.add(&state.node.scripts, words[1]);
         }
         if self.client.multi.is_some() && !is_run_within(command) {
-            self.queue(world, command, named, words);
+            self.queue(state, command, named, words);
         } else {
-            self.begin(world, about, words, request_bytes);
+            self.begin(state, about, words, request_bytes);
         }
     }
 
     /// `GRIDKV WITH level command ...`
-    pub(super) fn run_with(&mut self, world: &mut World, words: &[&[u8]]) {
+    pub(super) fn run_with(&mut self, state: &mut CoreState, words: &[&[u8]]) {
         let level = match parse_level(words[2]) {
             Ok(level) => level,
-            Err(failure) => return self.refuse(world, &failure),
+            Err(failure) => return self.refuse(state, &failure),
         };
         let command = command_of(words[3], || words.get(4).copied());
         if command.is_some_and(|it| is_run_within(it) || matches!(it.run, Run::With)) {
-            return self.refuse(world, &Failure::text("ERR no such command can follow a level"));
+            return self.refuse(state, &Failure::text("ERR no such command can follow a level"));
         }
         let mut bytes = Vec::new();
         encode_command(&mut bytes, &words[3..]);
-        self.steps = Some(Steps::new(world, bytes, level));
+        self.steps = Some(Steps::new(state, bytes, level));
     }
 
     fn queue(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         named: &'static Command,
         words: &[&[u8]],
@@ -113,16 +113,16 @@ impl Session {
         }
         if !may_be_queued(command) {
             let text = "ERR Command not allowed inside a transaction";
-            return self.refuse(world, &Failure::text(text));
+            return self.refuse(state, &Failure::text(text));
         }
         let multi = self.client.multi.as_mut().expect("it was looked at");
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
         if !multi.is_broken {
             if let Err(who) = multi.share.add(bytes) {
                 multi.block = Transaction::of_multi();
-                multi.share = world.owner(&self.client.user).share();
+                multi.share = state.owner(&self.client.user).share();
                 let text = format!("ERR too many bytes wait for EXEC for {who} (input_limit)");
-                return self.refuse(world, &Failure::text(text));
+                return self.refuse(state, &Failure::text(text));
             }
             multi.block.push(command, named, words);
         }
@@ -132,23 +132,23 @@ impl Session {
     }
 
     /// `EXEC`
-    pub(super) fn exec(&mut self, world: &mut World) {
+    pub(super) fn exec(&mut self, state: &mut CoreState) {
         let Some(mut multi) = self.client.multi.take() else {
-            return self.refuse(world, &Failure::text("ERR EXEC without MULTI"));
+            return self.refuse(state, &Failure::text("ERR EXEC without MULTI"));
         };
         multi.block.watches = self.client.watches.take();
         if multi.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return self.refuse(world, &Failure::text(text));
+            return self.refuse(state, &Failure::text(text));
         }
         if !self.client.user.is_free() {
-            self.check_again(world, &mut multi.block);
+            self.check_again(state, &mut multi.block);
         }
-        self.run_block(world, multi.block);
+        self.run_block(state, multi.block);
     }
 
     /// Refuses the queued requests that the client's user may not send any more.
-    fn check_again(&self, world: &World, block: &mut Transaction) {
+    fn check_again(&self, state: &CoreState, block: &mut Transaction) {
         for index in 0..block.request_count() {
             let Err(denied) = self.client.user.check(block.named(index), &block.words(index))
             else {
@@ -156,7 +156,7 @@ impl Session {
             };
             let mut refusal = Vec::new();
             Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
-            self.note_refusal(world, denied, "multi");
+            self.note_refusal(state, denied, "multi");
             block.set_reply(index, refusal);
         }
     }
@@ -164,25 +164,25 @@ impl Session {
     /// Runs a script, or a command whose keys belong together.
     pub(super) fn run_atomic(
         &mut self,
-        world: &mut World,
+        state: &mut CoreState,
         command: &'static Command,
         words: &[&[u8]],
     ) {
-        if world.is_replicated() {
-            return self.run_block(world, Transaction::of(command, words));
+        if state.is_replicated() {
+            return self.run_block(state, Transaction::of(command, words));
         }
         let (rights, protocol) = (self.rights(), self.client.protocol);
         let request = AtomicRequest { command, words, protocol, rights: rights.as_deref() };
         let out = self.replies.buffer();
         let before = out.len();
-        if let Some(Done { hold, .. }) = world.core.attempt_atomic(request, out) {
-            world.counters.errors.count_reply(&out[before..]);
-            return self.end_local(world, before, Part::Reply, hold);
+        if let Some(Done { hold, .. }) = state.core.attempt_atomic(request, out) {
+            state.counters.errors.count_reply(&out[before..]);
+            return self.end_local(state, before, Part::Reply, hold);
         }
         let mut transaction = Transaction::of(command, words);
         (transaction.rights, transaction.protocol) = (rights, protocol);
-        let waiter = self.wait_alone(world, &[]);
-        world.core.begin(transaction, waiter);
+        let waiter = self.wait_alone(state, &[]);
+        state.core.begin(transaction, waiter);
     }
 
     /// The rights of the client's scripts; `None` for all.
@@ -191,33 +191,33 @@ impl Session {
     }
 
     /// Runs a transaction as one, or in steps if that is not possible.
-    fn run_block(&mut self, world: &mut World, mut block: Transaction) {
+    fn run_block(&mut self, state: &mut CoreState, mut block: Transaction) {
         // A request without keys can be answered by any node.
-        if (world.is_replicated() && block.keys().next().is_some()) || !block.is_joint() {
-            return self.run_apart(world, block);
+        if (state.is_replicated() && block.keys().next().is_some()) || !block.is_joint() {
+            return self.run_apart(state, block);
         }
         block.rights = self.rights();
-        self.run_keyless(world, &mut block);
+        self.run_keyless(state, &mut block);
         block.protocol = self.client.protocol;
         let waiter = self.waiter(self.replies.next_sequence());
-        let Some(Done { result, hold }) = world.core.transact(block, waiter) else {
-            return assert_eq!(self.wait_alone(world, &[]), waiter);
+        let Some(Done { result, hold }) = state.core.transact(block, waiter) else {
+            return assert_eq!(self.wait_alone(state, &[]), waiter);
         };
-        world.counters.errors.count_reply(&result);
+        state.counters.errors.count_reply(&result);
         let before = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);
-        self.end_local(world, before, Part::Reply, hold);
+        self.end_local(state, before, Part::Reply, hold);
     }
 
     /// Runs the requests without keys.
-    fn run_keyless(&mut self, world: &mut World, block: &mut Transaction) {
+    fn run_keyless(&mut self, state: &mut CoreState, block: &mut Transaction) {
         for index in 0..block.request_count() {
             let command = block.command(index);
             if command.keys.first > 0 || block.reply(index).is_some() {
                 continue;
             }
             let before = self.replies.buffer().len();
-            self.run(world, self.about(command, Token::MIN), &block.words(index));
+            self.run(state, self.about(command, Token::MIN), &block.words(index));
             let reply = self.replies.buffer().split_off(before);
             block.set_reply(index, reply);
         }
@@ -225,43 +225,43 @@ impl Session {
 
     /// Runs a block in a cluster, or one with a command of several steps: as one change if it has only one key,
     /// otherwise request by request.
-    fn run_apart(&mut self, world: &mut World, block: Transaction) {
-        if world.is_replicated()
+    fn run_apart(&mut self, state: &mut CoreState, block: Transaction) {
+        if state.is_replicated()
             && let Some(key) = only_key(&block)
         {
             let key = key.to_vec();
-            return self.run_as_change(world, block, &key);
+            return self.run_as_change(state, block, &key);
         }
         if !block.is_multi() {
-            return self.run_handler(world, block.command(0), &block.words(0));
+            return self.run_handler(state, block.command(0), &block.words(0));
         }
         let refusal = if !block.watches.is_empty() && !block.is_joint() {
             "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
         } else if !block.watches.is_empty() {
             "WATCH holds in a cluster only for a block on the one key that is watched"
-        } else if world.settings.cluster.is_multi_strict {
+        } else if state.settings.cluster.is_multi_strict {
             "its keys have copies on several nodes, and this node is told to run no such block (multi)"
         } else {
-            world.counters.unisolated += 1;
+            state.counters.unisolated += 1;
             if !self.is_mute() {
                 Reply::new(self.replies.buffer(), self.client.protocol)
                     .array(block.request_count());
             }
-            self.steps = Some(Steps::new(world, block.encode(), self.client.level));
+            self.steps = Some(Steps::new(state, block.encode(), self.client.level));
             return;
         };
         let text = format!("EXECABORT Transaction discarded because of: ERR {refusal}");
-        self.refuse(world, &Failure::text(text));
+        self.refuse(state, &Failure::text(text));
     }
 
     /// Runs a block on one key as one change of the key.
-    fn run_as_change(&mut self, world: &mut World, mut block: Transaction, key: &[u8]) {
-        self.run_keyless(world, &mut block);
+    fn run_as_change(&mut self, state: &mut CoreState, mut block: Transaction, key: &[u8]) {
+        self.run_keyless(state, &mut block);
         let words = words_of(&block, key, &self.client.user);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
         let command = command_of(b"gridkv", || Some(b"block")).expect("it is in the table");
-        let token = world.core.shards.token_key().token(key);
-        self.run(world, self.about(command, token), &words);
+        let token = state.core.shards.token_key().token(key);
+        self.run(state, self.about(command, token), &words);
     }
 }
 
