@@ -290,7 +290,7 @@ impl Job for Late {
         self.result = Some(run_item(shards.of(self.item.token), &self.item));
     }
 
-    fn told(&mut self, version: Version) {
+    fn on_version(&mut self, version: Version) {
         if let Some(Ok(BatchResult::Set(outcome))) = &mut self.result {
             outcome.stamp(version);
         }

@@ -336,19 +336,22 @@ impl Leader {
         if !self.handle.is_replicated() {
             return Ok(None);
         }
-        let told = block_on(self.handle.told())?;
-        let Some((own, member)) = told.own.and_then(|own| Some((own, told.topology.by_node(own)?)))
+        let cluster_state = block_on(self.handle.cluster_state())?;
+        let Some((own, member)) =
+            cluster_state.own.and_then(|own| Some((own, cluster_state.topology.by_node(own)?)))
         else {
             return Ok(None);
         };
         let mut slots: Vec<(u16, u16)> = Vec::new();
-        for slot in Slot::all().filter(|it| told.placement.set(it.first()).nodes().contains(&own)) {
+        for slot in
+            Slot::all().filter(|it| cluster_state.placement.set(it.first()).nodes().contains(&own))
+        {
             match slots.last_mut() {
                 Some((_, last)) if *last + 1 == slot.number() => *last += 1,
                 _ => slots.push((slot.number(), slot.number())),
             }
         }
-        let members = told.topology.members.iter().map(|it| it.name.to_string()).collect();
+        let members = cluster_state.topology.members.iter().map(|it| it.name.to_string()).collect();
         Ok(Some(Part { member: member.name.to_string(), members, slots }))
     }
 

@@ -282,7 +282,7 @@ pub(super) struct Common {
 
 /// A record as a replica has returned it.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct ReplicaCopy {
     pub(super) from: NodeId,
     pub(super) rank: Rank,
     pub(super) is_sure: bool,
@@ -299,7 +299,7 @@ pub(super) struct Rank {
 }
 
 /// The newest record that replicas have returned. Of equal ones only the first was kept whole.
-pub(super) fn newest(told: &[Told]) -> Option<&Told> {
+pub(super) fn newest(told: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
     told.iter().rev().max_by_key(|it| it.rank)
 }
 
@@ -404,7 +404,7 @@ mod tests {
         let told = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
-            Told { from: NodeId(from), rank, is_sure: true, record: None, charge: None }
+            ReplicaCopy { from: NodeId(from), rank, is_sure: true, record: None, charge: None }
         };
         let told = [told(1, 4), told(2, 5), told(3, 5)];
         assert_eq!(newest(&told).map(|it| it.from), Some(NodeId(2)));

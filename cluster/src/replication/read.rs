@@ -12,7 +12,7 @@
 use smallvec::SmallVec;
 
 use super::Archive;
-use super::op::{Common, Rank, Status, Targets, Told, Why, newest};
+use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
 use super::quorum::Quorum;
 use crate::model::NodeId;
 use crate::topology::replica_set::ReplicaSet;
@@ -33,7 +33,7 @@ pub(super) struct QuorumRead {
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
     must_agree: bool,
-    told: SmallVec<[Told; 5]>,
+    told: SmallVec<[ReplicaCopy; 5]>,
     /// The number of the try; answers to earlier tries do not count.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
@@ -51,7 +51,7 @@ impl QuorumRead {
     }
 
     /// Takes the record of a replica.
-    pub(super) fn on_told(&mut self, told: Told) -> Progress {
+    pub(super) fn on_told(&mut self, told: ReplicaCopy) -> Progress {
         let asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if !asked {
             return Progress::Pending;
@@ -183,12 +183,12 @@ mod tests {
     }
 
     /// The answer of a replica: a version, with or without a value.
-    fn told(from: u16, number: u64, value: Option<&[u8]>) -> Told {
+    fn told(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
         let record = Mutation { key: b"k", value, version, expires_at: None };
         let record = (number > 0).then(|| Rc::new(mutation::encode(&record)));
         let rank = Rank { version, has_value: value.is_some() };
-        Told { from: NodeId(from), rank, is_sure: true, record, charge: None }
+        ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }
     }
 
     /// The progress of the read in one word, with the value found.
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn replicas_agree_when_all_are_sure_of_one_version() {
-        let agree = |second: Told| {
+        let agree = |second: ReplicaCopy| {
             let mut read = read(2, true);
             assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"v")))), PENDING);
             let first = outcome(&read.on_told(second));
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(agree(told(2, 5, Some(b"v"))), found(b"v"));
         assert_eq!(agree(told(2, 6, Some(b"w"))).0, "disagreed");
         assert_eq!(agree(told(2, 4, Some(b"u"))).0, "disagreed");
-        assert_eq!(agree(Told { is_sure: false, ..told(2, 5, Some(b"v")) }).0, "disagreed");
+        assert_eq!(agree(ReplicaCopy { is_sure: false, ..told(2, 5, Some(b"v")) }).0, "disagreed");
     }
 
     #[test]

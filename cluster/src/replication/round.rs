@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::Archive;
-use super::op::{Common, Rank, Status, Targets, Told, Why, newest};
+use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
 use super::quorum::Quorum;
 use crate::model::{NodeId, Timestamp, Version};
 
@@ -84,7 +84,7 @@ pub(super) struct Round {
     pub(super) tries: u32,
     /// The replicas of the key have changed while the driver computes the new value.
     pub(super) is_moved: bool,
-    told: SmallVec<[Told; 5]>,
+    told: SmallVec<[ReplicaCopy; 5]>,
     /// The proposed record, in the second phase.
     pub(super) proposed: Option<Archive>,
     /// Ballots that some replica may have accepted, the record that all of them proposed, and the
@@ -150,7 +150,7 @@ impl Round {
     }
 
     /// Takes the promise of a replica, with its record.
-    pub(super) fn on_promise(&mut self, told: Told) -> Progress {
+    pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> Progress {
         let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if self.phase != Phase::Preparing || !is_asked {
             return Progress::Pending;
@@ -289,10 +289,10 @@ mod tests {
     }
 
     /// A promise of a replica, with a value at version `number`.
-    fn told(from: u16, number: u64) -> Told {
+    fn told(from: u16, number: u64) -> ReplicaCopy {
         let rank = Rank { version: version(number), has_value: true };
         let record = Some(archive(&[u8::try_from(number).unwrap()], number));
-        Told { from: NodeId(from), rank, is_sure: true, record, charge: None }
+        ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }
     }
 
     fn asked() -> Targets {
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn is_agreed_when_all_are_sure_of_one_version() {
-        let is_agreed = |second: Told| {
+        let is_agreed = |second: ReplicaCopy| {
             let mut round = preparing();
             round.on_promise(told(1, 5));
             round.on_promise(second);
@@ -370,7 +370,7 @@ mod tests {
         assert!(is_agreed(told(2, 5)));
         assert!(!is_agreed(told(2, 6)));
         assert!(!is_agreed(told(2, 4)));
-        assert!(!is_agreed(Told { is_sure: false, ..told(2, 5) }));
+        assert!(!is_agreed(ReplicaCopy { is_sure: false, ..told(2, 5) }));
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub trait Job: Send {
     /// Sets the version that it has found, perhaps that of a deletion, or that its write was given.
     /// Called before it is finished, where copies are on other nodes: while the job runs the
     /// version is not certain.
-    fn told(&mut self, _version: Version) {}
+    fn on_version(&mut self, _version: Version) {}
 
     /// The command of clients that does the same, so that another node can run it.
     fn command(&self) -> Option<Words> {
@@ -178,7 +178,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
         self.result = Some((self.work)(shards));
     }
 
-    fn told(&mut self, version: Version) {
+    fn on_version(&mut self, version: Version) {
         if let (Some(stamp), Some(Ok(result))) = (self.copies.stamp, &mut self.result) {
             stamp(result, version);
         }

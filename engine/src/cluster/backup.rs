@@ -37,9 +37,9 @@ impl Handle {
             );
         }
         let failed = |error: gridkv_core::error::Error| error.to_string();
-        let told = block_on(self.told()).map_err(failed)?;
-        let members = &told.topology.members;
-        if let Some(away) = members.iter().find(|it| !told.alive.contains(&it.node())) {
+        let cluster_state = block_on(self.cluster_state()).map_err(failed)?;
+        let members = &cluster_state.topology.members;
+        if let Some(away) = members.iter().find(|it| !cluster_state.alive.contains(&it.node())) {
             return Err(format!("{} does not answer, and may have what others lack", away.name));
         }
         let drift_max = self.node().config.cluster.clock_drift_max;

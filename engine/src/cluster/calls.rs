@@ -69,20 +69,24 @@ impl Handle {
     }
 
     /// The state of the cluster, as the control core knows it.
-    pub(crate) async fn told(&self) -> Result<ClusterState, Error> {
-        let told = self.on_core(CONTROL_CORE, |runtime| {
+    pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
+        let cluster_state = self.on_core(CONTROL_CORE, |runtime| {
             runtime.state.core.machine.as_ref().and_then(|machine| machine.state().cloned())
         });
-        told.await?.ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
+        cluster_state
+            .await?
+            .ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
     }
 
     /// Runs a call on a node, perhaps this one.
     pub(crate) async fn call(&self, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
-        let told = self.told().await?;
-        if told.own == Some(node) {
+        let cluster_state = self.cluster_state().await?;
+        if cluster_state.own == Some(node) {
             return Ok(serve(self, call).await);
         }
-        let Some(member) = told.topology.by_node(node) else { return Err(Error::Interrupted) };
+        let Some(member) = cluster_state.topology.by_node(node) else {
+            return Err(Error::Interrupted);
+        };
         let address = member.address;
         let (sender, receiver) = oneshot::async_channel();
         let start = move |runtime: &mut Runtime| {
@@ -122,9 +126,9 @@ impl Handle {
         let deadline = std::time::Instant::now() + PATIENCE;
         let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
         loop {
-            let told = self.told().await?;
+            let cluster_state = self.cluster_state().await?;
             let mut are_cleared = true;
-            for node in &told.alive {
+            for node in &cluster_state.alive {
                 let answer = self.call(*node, call.clone()).await;
                 are_cleared &= answer == Ok(CallAnswer::Is(true));
             }
@@ -277,9 +281,9 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
             if left.fetch_sub(1, Ordering::AcqRel) == 1 {
                 let is_empty = is_empty.load(Ordering::Acquire);
                 let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
-                let told = Message::Call(Box::new(move |runtime| runtime.surveyed(via, survey)));
+                let message = Message::Call(Box::new(move |runtime| runtime.surveyed(via, survey)));
                 // A full mailbox drops the message: the proposer asks again.
-                let _ = node.ports[own].try_post(told);
+                let _ = node.ports[own].try_post(message);
             }
         };
         // As above.

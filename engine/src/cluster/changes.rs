@@ -78,8 +78,8 @@ impl Handle {
             self.on_all_cores(compare).await?;
             return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
         }
-        let told = order.clone();
-        let change = self.on_core(CONTROL_CORE, move |runtime| change_of(runtime, &told)).await?;
+        let logged = order.clone();
+        let change = self.on_core(CONTROL_CORE, move |runtime| change_of(runtime, &logged)).await?;
         let change = match change {
             Ok(change) => change,
             Err(why) => return Ok(Err(why)),
@@ -103,7 +103,7 @@ impl Handle {
             )));
         }
         let member_count = match &order {
-            Order::Replicas(..) => self.told().await?.topology.members.len(),
+            Order::Replicas(..) => self.cluster_state().await?.topology.members.len(),
             _ => usize::MAX,
         };
         Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {

@@ -73,9 +73,9 @@ pub(crate) struct Control {
     /// When links end whose peers have not proven that they know a secret that still counts.
     pub(super) prove_until: Option<Instant>,
     /// Cores that do not have the latest state yet.
-    untold: BTreeSet<usize>,
+    stale_cores: BTreeSet<usize>,
     /// The latest state for all cores.
-    told: Option<Box<ClusterState>>,
+    cluster_state: Option<Box<ClusterState>>,
     /// Since when copies are moving to other members, and the number of their slots at that time.
     pub(super) moving_since: Option<(Instant, u16)>,
     /// Bytes that comparisons had fetched when slots began to move.
@@ -120,8 +120,8 @@ impl Control {
             next_tag: 1,
             propose_at: Some(Instant::ZERO),
             prove_until: None,
-            untold: BTreeSet::new(),
-            told: None,
+            stale_cores: BTreeSet::new(),
+            cluster_state: None,
             moving_since: None,
             fetched_before: Arc::default(),
             installed: None,
@@ -132,7 +132,7 @@ impl Control {
 
     /// The time of the next turn, if no event comes before.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let has_work = self.is_new || !self.untold.is_empty() || self.keeper.is_done();
+        let has_work = self.is_new || !self.stale_cores.is_empty() || self.keeper.is_done();
         let now = has_work.then_some(Instant::ZERO);
         let timers =
             [self.arrivals.due_at(), self.seeds.due_at(), self.propose_at, self.prove_until];
@@ -175,10 +175,10 @@ impl Control {
 
     /// Sends the latest state to the cores that do not have it yet.
     fn tell_cores(&mut self, desk: &Desk<'_>) {
-        let Some(told) = &self.told else { return };
+        let Some(cluster_state) = &self.cluster_state else { return };
         let node = desk.node;
-        self.untold.retain(|core| {
-            let message = Message::ClusterState(told.clone());
+        self.stale_cores.retain(|core| {
+            let message = Message::ClusterState(cluster_state.clone());
             let is_full = |error| matches!(error, TrySendError::Full(_));
             node.ports[*core].try_post(message).is_err_and(is_full)
         });
@@ -294,12 +294,12 @@ impl Control {
             cluster.set_accompanied(is_accompanied);
         }
         let topology = &state.topology;
-        if self.told.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.topology, topology)) {
+        if self.cluster_state.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.topology, topology)) {
             let members = topology.members.iter();
             self.seal.set_members(members.map(|it| (it.id(), it.address)));
         }
-        self.told = Some(Box::new(state));
-        self.untold = (0..node.ports.len()).collect();
+        self.cluster_state = Some(Box::new(state));
+        self.stale_cores = (0..node.ports.len()).collect();
     }
 
     fn on_installed(&mut self, desk: &Desk<'_>, topology: Arc<Topology>) {

@@ -48,10 +48,11 @@ pub(crate) struct Leaders {
 }
 
 impl Leaders {
-    pub(super) fn new(told: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
-        let (topology, placement) = (Arc::clone(&told.topology), Arc::clone(&told.placement));
+    pub(super) fn new(cluster_state: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
+        let (topology, placement) =
+            (Arc::clone(&cluster_state.topology), Arc::clone(&cluster_state.placement));
         let copies_min = topology.copies_min();
-        Self { topology, placement, own: told.own, copies_min, heard }
+        Self { topology, placement, own: cluster_state.own, copies_min, heard }
     }
 
     /// The member that leads a token's slot; `None` if no replica of the slot accepts clients. If
@@ -355,7 +356,7 @@ mod tests {
             let change = Change::Join(newcomer(number));
             topology = topology.after(&change).expect("it can join").expect("it is new");
         }
-        let told = ClusterState {
+        let cluster_state = ClusterState {
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
             own: Some(NodeId(own)),
@@ -365,7 +366,7 @@ mod tests {
             has_restarted: false,
             standing: Standing::Serving,
         };
-        Leaders::new(&told, heard.iter().copied().map(NodeId).collect())
+        Leaders::new(&cluster_state, heard.iter().copied().map(NodeId).collect())
     }
 
     #[test]

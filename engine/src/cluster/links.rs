@@ -132,19 +132,24 @@ impl Links {
 
     /// Applies a change of the members, and closes links to those that are gone. `own` are the
     /// first and the last token of this core.
-    pub(super) fn set_topology(&mut self, told: &ClusterState, own: Option<(Token, Token)>) {
-        self.hello.epoch = told.topology.epoch;
-        self.hello.cluster_id = told.topology.cluster;
-        let members = &told.topology.members;
+    pub(super) fn set_topology(
+        &mut self,
+        cluster_state: &ClusterState,
+        own: Option<(Token, Token)>,
+    ) {
+        self.hello.epoch = cluster_state.topology.epoch;
+        self.hello.cluster_id = cluster_state.topology.cluster;
+        let members = &cluster_state.topology.members;
         self.nodes = members.iter().map(|it| (it.id(), it.node())).collect();
         self.addresses = members.iter().map(|it| it.address).collect();
         self.stores = members.iter().map(|it| (it.node(), it.store)).collect();
         let is_member = |node: &NodeId| members.iter().any(|it| it.node() == *node);
         self.lost_traffic.retain(|node, _| is_member(node));
-        self.revoked = told.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
+        self.revoked =
+            cluster_state.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
         self.revoked.extend(self.shut_out.iter().map(PublicKey::id));
         self.cut_revoked();
-        let address_of = |node| told.topology.by_node(node).map(|member| member.address);
+        let address_of = |node| cluster_state.topology.by_node(node).map(|member| member.address);
         let is_gone =
             |it: &&Target| it.node.is_some_and(|node| address_of(node) != Some(it.address));
         let gone: Vec<Target> = self.by_target.keys().filter(is_gone).copied().collect();

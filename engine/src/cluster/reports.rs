@@ -45,12 +45,13 @@ impl Reports {
 impl Handle {
     /// Asks all members that answer how they are.
     pub(crate) async fn ask_others(&self) -> Result<(), Error> {
-        let told = self.told().await?;
+        let cluster_state = self.cluster_state().await?;
         let begun = Instant::now();
-        let others = told.topology.members.iter().filter(|it| Some(it.node()) != told.own);
+        let others =
+            cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
         let others = others.filter(|it| it.version >= VERSION_REPORTS);
         let mut reports = BTreeMap::new();
-        for member in others.filter(|it| told.alive.contains(&it.node())) {
+        for member in others.filter(|it| cluster_state.alive.contains(&it.node())) {
             if begun.elapsed() > ROUND_MAX {
                 break;
             }
@@ -58,7 +59,8 @@ impl Handle {
                 reports.insert(member.name.clone(), (Instant::now(), report));
             }
         }
-        let is_member = |name: &String| told.topology.members.iter().any(|it| it.name == *name);
+        let is_member =
+            |name: &String| cluster_state.topology.members.iter().any(|it| it.name == *name);
         let mut known = self.node().reports.others.lock().unwrap_or_else(PoisonError::into_inner);
         known.retain(|name, _| is_member(name));
         known.extend(reports);

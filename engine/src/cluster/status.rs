@@ -148,7 +148,7 @@ struct CoreStatus {
 
 /// The status of the control core.
 struct ControlStatus {
-    told: Option<ClusterState>,
+    cluster_state: Option<ClusterState>,
     leaders: Option<Leaders>,
     refused: Option<String>,
     is_listening: bool,
@@ -201,24 +201,24 @@ impl Status {
         let absence_max = node.config.cluster.absence_max.as_secs();
         status.add_members(&control, &skews, absence_max);
         status.leaders.clone_from(&control.leaders);
-        if let Some(told) = &control.told {
-            status.epoch = told.topology.epoch;
-            status.protocol = told.topology.version;
-            status.replicas = told.topology.replica_count;
-            status.moving = told.topology.moving_count();
-            let leaving = told.topology.leaving.iter().map(|node| NodeId(*node));
-            let leaving = leaving.filter_map(|node| told.topology.by_node(node));
+        if let Some(cluster_state) = &control.cluster_state {
+            status.epoch = cluster_state.topology.epoch;
+            status.protocol = cluster_state.topology.version;
+            status.replicas = cluster_state.topology.replica_count;
+            status.moving = cluster_state.topology.moving_count();
+            let leaving = cluster_state.topology.leaving.iter().map(|node| NodeId(*node));
+            let leaving = leaving.filter_map(|node| cluster_state.topology.by_node(node));
             status.leaving = leaving.map(|member| member.name.clone()).collect();
             status.moving_since = control.moving_since.filter(|_| status.moving > 0);
             for (core, known) in cores.iter().enumerate() {
                 for (node, writes, lost) in known.lags.iter().copied() {
-                    let member = told.topology.by_node(node);
+                    let member = cluster_state.topology.by_node(node);
                     let id = member.map_or_else(|| node.0.to_string(), |it| it.name.clone());
                     status.lag.push(LagStatus { id, core, writes, lost });
                 }
             }
-            status.compared = status.compared_with(&cores, told);
-            status.peers = peers_of(&cores, told);
+            status.compared = status.compared_with(&cores, cluster_state);
+            status.peers = peers_of(&cores, cluster_state);
         }
         Ok(status)
     }
@@ -231,15 +231,15 @@ impl Status {
     ) {
         let seen: BTreeMap<u64, &swim::Member> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
-        if let Some(told) = &control.told {
-            let standing = match told.standing {
+        if let Some(cluster_state) = &control.cluster_state {
+            let standing = match cluster_state.standing {
                 Standing::Serving | Standing::Doubtful => "serving",
                 Standing::Frozen => "frozen",
                 Standing::Empty => "empty",
                 Standing::Behind => "behind",
             };
-            self.standing = if told.own.is_some() { standing } else { "joining" };
-            for member in &told.topology.members {
+            self.standing = if cluster_state.own.is_some() { standing } else { "joining" };
+            for member in &cluster_state.topology.members {
                 let known = seen.get(&member.id);
                 let silent_seconds = control.silent.get(&member.id).copied();
                 self.members.push(MemberStatus {
@@ -252,7 +252,7 @@ impl Status {
                     // A member that was never heard of since the start.
                     state: known.map_or("dead", |known| state_name(known.state)),
                     incarnation: known.map_or(0, |known| known.incarnation),
-                    share: told.placement.share(member.node()),
+                    share: cluster_state.placement.share(member.node()),
                     is_self: member.id == control.own,
                     clock_skew_ms: skews.get(&member.node()).copied(),
                     silent_seconds,
@@ -261,8 +261,10 @@ impl Status {
             }
         }
         for (id, member) in seen {
-            let told = control.told.as_ref();
-            if told.is_none_or(|told| told.topology.member(member.id).is_none()) {
+            let cluster_state = control.cluster_state.as_ref();
+            if cluster_state
+                .is_none_or(|cluster_state| cluster_state.topology.member(member.id).is_none())
+            {
                 let is_live = matches!(member.state, State::Alive | State::Suspect);
                 self.members.push(MemberStatus {
                     id: member.id.to_string(),
@@ -286,8 +288,13 @@ impl Status {
 
 impl Status {
     /// The comparisons of all cores, by member.
-    fn compared_with(&self, cores: &[CoreStatus], told: &ClusterState) -> Vec<ComparedStatus> {
-        let others = told.topology.members.iter().filter(|it| Some(it.node()) != told.own);
+    fn compared_with(
+        &self,
+        cores: &[CoreStatus],
+        cluster_state: &ClusterState,
+    ) -> Vec<ComparedStatus> {
+        let others =
+            cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
         let of_member = |member: &Member| {
             let of_core = |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
             let known: Vec<(Compared, Instant)> = cores.iter().filter_map(of_core).collect();
@@ -298,7 +305,7 @@ impl Status {
                 (sum(|it| it.section_count), sum(|it| it.compared_count));
             let (waiting, scanned): (usize, usize) =
                 (sum(|it| it.waiting_count), sum(|it| it.scan_count));
-            let is_away = !told.alive.contains(&member.node());
+            let is_away = !cluster_state.alive.contains(&member.node());
             let is_fed = self.lag.iter().any(|lag| lag.id == member.name && lag.writes > 0);
             let sync = match () {
                 () if is_away => "away",
@@ -315,7 +322,7 @@ impl Status {
 }
 
 /// What the links of all cores carry, by member.
-fn peers_of(cores: &[CoreStatus], told: &ClusterState) -> Vec<PeerStatus> {
+fn peers_of(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatus> {
     let mut all = BTreeMap::<NodeId, PeerFigures>::new();
     for (node, figures) in cores.iter().flat_map(|core| &core.peers) {
         *all.entry(*node).or_default() += *figures;
@@ -324,7 +331,7 @@ fn peers_of(cores: &[CoreStatus], told: &ClusterState) -> Vec<PeerStatus> {
         let PeerFigures { traffic, link_count, queued_bytes, round_trip } = figures;
         let micros = |it: Duration| u64::try_from(it.as_micros()).unwrap_or(u64::MAX);
         let round_trip_us = round_trip.map(micros);
-        let id = told.topology.by_node(node)?.name.clone();
+        let id = cluster_state.topology.by_node(node)?.name.clone();
         Some(PeerStatus { id, links: link_count, traffic, queued_bytes, round_trip_us })
     };
     all.into_iter().filter_map(status).collect()
@@ -397,13 +404,16 @@ fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
     let impostors = control.member.swim().stats().impostor_packet_count;
     let mut own = control.member.swim().members();
     let own = own.next().map_or(0, |own| own.id.0);
-    let told = control.member.state().cloned();
+    let cluster_state = control.member.state().cloned();
     let now = runtime.state.instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
     let heard = runtime.state.core.machine.as_ref().map(|machine| machine.heard());
     Some(ControlStatus {
-        leaders: told.as_ref().zip(heard).map(|(told, heard)| Leaders::new(told, heard)),
-        told,
+        leaders: cluster_state
+            .as_ref()
+            .zip(heard)
+            .map(|(cluster_state, heard)| Leaders::new(cluster_state, heard)),
+        cluster_state,
         refused: control.member.refusal().map(|refusal| refusal.to_string()),
         is_listening: control.member.is_listening(),
         members: control.member.swim().members().copied().collect(),

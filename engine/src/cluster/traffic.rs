@@ -232,7 +232,7 @@ impl Runtime {
     }
 
     /// Handles a new state of the cluster from the control core.
-    pub(crate) fn on_told(&mut self, told: ClusterState) {
+    pub(crate) fn on_cluster_state(&mut self, cluster_state: ClusterState) {
         if !self.state.is_replicated() {
             return;
         }
@@ -241,9 +241,9 @@ impl Runtime {
         if let Some(store) = self.state.node.cluster.as_ref().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
-        self.links().0.set_topology(&told, own);
-        self.take_token_key(told.placement.token_key());
-        self.tell_machine(now, |machine, shards| machine.on_state(now, shards, told));
+        self.links().0.set_topology(&cluster_state, own);
+        self.take_token_key(cluster_state.placement.token_key());
+        self.tell_machine(now, |machine, shards| machine.on_state(now, shards, cluster_state));
         self.tell_failing(now);
     }
 

@@ -29,7 +29,7 @@ impl Threads {
             self.hand_over(deadline);
             must_leave = false;
         }
-        let mut untold: Vec<&Port> = self.node.ports.iter().collect();
+        let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
         let is_over = |port: &Port| port.is_drained() || port.is_stopped();
         loop {
             must_leave = must_leave && !control::try_post(&self.node, Runtime::leave);
@@ -37,7 +37,7 @@ impl Threads {
             // Messages are handled in order, so the message that the node leaves its cluster must
             // come before this one.
             if !must_leave {
-                untold.retain(|port| is_full(&port.try_post(Message::Stop)));
+                stale_cores.retain(|port| is_full(&port.try_post(Message::Stop)));
             }
             if self.node.ports.iter().all(is_over) || Instant::now() >= deadline {
                 return;
@@ -49,9 +49,9 @@ impl Threads {
     /// Hands this node's proposals over to another node, and tells the other members that it stops. Until all have
     /// heard it, they send requests whose outcome would be unknown if the node was gone.
     fn hand_over(&self, deadline: Instant) {
-        let mut untold: Vec<&Port> = self.node.ports.iter().collect();
-        while !untold.is_empty() && Instant::now() < deadline {
-            untold.retain(|port| {
+        let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
+        while !stale_cores.is_empty() && Instant::now() < deadline {
+            stale_cores.retain(|port| {
                 let tell = |runtime: &mut Runtime| {
                     runtime
                         .state

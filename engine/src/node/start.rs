@@ -430,10 +430,10 @@ pub(crate) fn leave(id: usize, node: &Node) {
     node.ports[id].set_stopped();
     node.core_stops.notify(usize::MAX);
     let others = node.ports.iter().enumerate().filter(|(other, _)| *other != id);
-    let mut untold: Vec<&Port> = others.map(|(_, port)| port).collect();
-    while !untold.is_empty() && !node.quit.load(Ordering::Acquire) {
-        untold.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
-        if !untold.is_empty() {
+    let mut stale_cores: Vec<&Port> = others.map(|(_, port)| port).collect();
+    while !stale_cores.is_empty() && !node.quit.load(Ordering::Acquire) {
+        stale_cores.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
+        if !stale_cores.is_empty() {
             std::thread::sleep(LOOK);
         }
     }

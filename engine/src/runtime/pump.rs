@@ -413,7 +413,7 @@ impl Pump<'_> {
             Message::AdoptPeer(socket, address, target) => {
                 self.runtime.adopt_peer(socket, address, target);
             }
-            Message::ClusterState(told) => self.runtime.on_told(*told),
+            Message::ClusterState(cluster_state) => self.runtime.on_cluster_state(*cluster_state),
             Message::CoreStopped(core) => {
                 state.core.on_stopped(core);
                 // Its share of new clients is left to the others.

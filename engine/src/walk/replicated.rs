@@ -30,26 +30,27 @@ pub(crate) async fn step(
     budget: usize,
     leaders: Option<&Leaders>,
 ) -> Result<(Keys, Option<Token>), Error> {
-    let told = handle.told().await?;
-    let (asked, to, enough) = if told.topology.members.len() <= ASKED_COUNT_MAX {
-        (told.alive.iter().copied().collect(), Token::MAX, usize::MAX)
+    let cluster_state = handle.cluster_state().await?;
+    let (asked, to, enough) = if cluster_state.topology.members.len() <= ASKED_COUNT_MAX {
+        (cluster_state.alive.iter().copied().collect(), Token::MAX, usize::MAX)
     } else {
-        let (replicas, needed) = read_replicas(handle, &told, from)?;
-        (replicas, run_end(&told.placement, from, leaders), needed)
+        let (replicas, needed) = read_replicas(handle, &cluster_state, from)?;
+        (replicas, run_end(&cluster_state.placement, from, leaders), needed)
     };
     let budget = u32::try_from(budget).unwrap_or(u32::MAX);
     let call = Call::Walk { from: from.0, to: to.0, budget };
     let copies = Copies::gather(handle, asked, enough, &call, |answer| match answer {
         CallAnswer::Keys(keys, next) => {
-            let keys = keys.into_iter().map(|key| (told.placement.token(&key), key)).collect();
+            let keys =
+                keys.into_iter().map(|key| (cluster_state.placement.token(&key), key)).collect();
             Some((keys, next.map(|next| (Token(next), Vec::new()))))
         }
         _ => None,
     });
     let copies = copies.await?;
     let next = copies.stopped.as_ref().map(|(token, _)| *token).or_else(|| to.next());
-    check_walked(handle, &told.placement, (from, next), &copies.walked)?;
-    Ok((copies.live(handle, &told.placement, leaders).await?, next))
+    check_walked(handle, &cluster_state.placement, (from, next), &copies.walked)?;
+    Ok((copies.live(handle, &cluster_state.placement, leaders).await?, next))
 }
 
 /// A step in the order of keys; `None` when a node does not keep it.
@@ -60,10 +61,10 @@ pub(super) async fn step_range(
     range: &KeyRange,
     budget: usize,
 ) -> Result<Option<(Keys, Option<Vec<u8>>)>, Error> {
-    let told = handle.told().await?;
+    let cluster_state = handle.cluster_state().await?;
     let KeyRange { first, end } = range.clone();
     let call = Call::Range { first, end, budget: u32::try_from(budget).unwrap_or(u32::MAX) };
-    let (asked, mut is_ordered) = (told.alive.iter().copied().collect(), true);
+    let (asked, mut is_ordered) = (cluster_state.alive.iter().copied().collect(), true);
     let copies = Copies::gather(handle, asked, usize::MAX, &call, |answer| match answer {
         CallAnswer::Range(keys, next) => {
             let keys = keys.into_iter().map(|key| (Token::MIN, key)).collect();
@@ -79,11 +80,11 @@ pub(super) async fn step_range(
     if !is_ordered {
         return Ok(None);
     }
-    if copies.walked.len() < told.topology.members.len() {
-        check_walked(handle, &told.placement, (Token::MIN, None), &copies.walked)?;
+    if copies.walked.len() < cluster_state.topology.members.len() {
+        check_walked(handle, &cluster_state.placement, (Token::MIN, None), &copies.walked)?;
     }
     let next = copies.stopped.as_ref().map(|(_, key)| key.clone());
-    Ok(Some((copies.live(handle, &told.placement, None).await?, next)))
+    Ok(Some((copies.live(handle, &cluster_state.placement, None).await?, next)))
 }
 
 /// A key's place in the order of a walk, and the key.
@@ -197,18 +198,19 @@ fn run_end(placement: &Placement, from: Token, leaders: Option<&Leaders>) -> Tok
 /// The replicas that answer, this node first, and the number of them that a read asks.
 fn read_replicas(
     handle: &Handle,
-    told: &ClusterState,
+    cluster_state: &ClusterState,
     token: Token,
 ) -> Result<(Vec<NodeId>, usize), Error> {
     let quorums = handle.node().config.cluster.quorums();
-    let needed = quorums.to_read(told.placement.replicas(token).len());
-    let replicas = told.placement.replicas(token).iter().copied();
-    let mut replicas: Vec<NodeId> = replicas.filter(|node| told.alive.contains(node)).collect();
+    let needed = quorums.to_read(cluster_state.placement.replicas(token).len());
+    let replicas = cluster_state.placement.replicas(token).iter().copied();
+    let mut replicas: Vec<NodeId> =
+        replicas.filter(|node| cluster_state.alive.contains(node)).collect();
     if replicas.len() < needed {
         let why = Why::TooFew { reachable: replicas.len(), needed };
         return Err(Error::NotApplied { why });
     }
-    replicas.sort_by_key(|node| Some(*node) != told.own);
+    replicas.sort_by_key(|node| Some(*node) != cluster_state.own);
     Ok((replicas, needed))
 }
 
@@ -218,12 +220,12 @@ fn read_replicas(
 #[expect(clippy::cast_possible_truncation, reason = "a count")]
 #[expect(clippy::cast_sign_loss, reason = "a count")]
 pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
-    let told = handle.told().await?;
+    let cluster_state = handle.cluster_state().await?;
     let (mut copies, mut shares) = (0, 0.0);
-    for node in &told.alive {
+    for node in &cluster_state.alive {
         if let Ok(CallAnswer::Count(count)) = handle.call(*node, Call::Count).await {
             copies += count;
-            shares += told.placement.share(*node);
+            shares += cluster_state.placement.share(*node);
         }
     }
     if shares == 0.0 {
@@ -234,11 +236,11 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
 
 /// Whether all members answer that they hold no keys, so that no earlier acknowledged write is left.
 pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
-    let told = handle.told().await?;
-    if told.alive.len() < told.topology.members.len() {
+    let cluster_state = handle.cluster_state().await?;
+    if cluster_state.alive.len() < cluster_state.topology.members.len() {
         return Ok(false);
     }
-    for node in &told.alive {
+    for node in &cluster_state.alive {
         if handle.call(*node, Call::Count).await != Ok(CallAnswer::Count(0)) {
             return Ok(false);
         }

@@ -642,7 +642,7 @@ impl Job for SimulatedCall {
         });
     }
 
-    fn told(&mut self, version: Version) {
+    fn on_version(&mut self, version: Version) {
         self.version = version;
     }
 

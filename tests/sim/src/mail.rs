@@ -31,7 +31,7 @@ pub(super) enum Item {
     /// All cores have answered a survey; for the core that speaks for the node.
     Surveyed(Via, Survey),
     /// News of a core for the membership machine; for the core that speaks for the node.
-    Told(Told),
+    MemberNews(MemberNews),
     /// A call from another thread.
     Call {
         tag: u64,
@@ -42,7 +42,7 @@ pub(super) enum Item {
 }
 
 /// News of a core for the membership machine.
-pub(super) enum Told {
+pub(super) enum MemberNews {
     /// The core lacks nothing that peers have.
     Whole { core: usize },
     /// The core has filled slots.

@@ -28,7 +28,7 @@ use rkyv::util::AlignedVec;
 
 use crate::driver::{Call, Core, Effect as CoreEffect, Peer, Setup, core_of_shard};
 use crate::effect::{Effect, End, Frame, Way};
-use crate::mail::{Inboxes, Item, Options as MailOptions, Told};
+use crate::mail::{Inboxes, Item, MemberNews, Options as MailOptions};
 use crate::rest::Rest;
 
 /// Most operations under way on a core.
@@ -100,7 +100,7 @@ pub(super) struct Process {
     orders: BTreeSet<Tag>,
     order_count: u64,
     effects: Vec<Effect>,
-    for_member: VecDeque<Told>,
+    for_member: VecDeque<MemberNews>,
     pub(super) most: Held,
     /// True when the node has left the cluster, and its program would end.
     pub(super) has_left: bool,
@@ -504,7 +504,7 @@ impl Process {
                 self.drain_core(core);
             }
             while let Some(told) = self.for_member.pop_front() {
-                self.inboxes.post(now.at, (0, 0), Item::Told(told));
+                self.inboxes.post(now.at, (0, 0), Item::MemberNews(told));
             }
             if !has_done {
                 break;
@@ -547,12 +547,12 @@ impl Process {
                     self.inboxes.post(now.at, (core, 0), surveyed);
                 }
             }
-            Item::Told(told) => {
+            Item::MemberNews(told) => {
                 let core_count = self.cores.len();
                 let input = match told {
-                    Told::Filled(filled) => member::Input::Filled(filled),
-                    Told::Whole { core } => member::Input::Whole { core, core_count },
-                    Told::Settled { core, settled } => {
+                    MemberNews::Filled(filled) => member::Input::Filled(filled),
+                    MemberNews::Whole { core } => member::Input::Whole { core, core_count },
+                    MemberNews::Settled { core, settled } => {
                         member::Input::Settled { core, core_count, settled }
                     }
                 };
@@ -619,11 +619,11 @@ impl Process {
                 CoreEffect::CommandReply { link, entry } => {
                     self.reply_frame(link).commands.extend_from_slice(&entry);
                 }
-                CoreEffect::Whole => self.for_member.push_back(Told::Whole { core }),
-                CoreEffect::Filled(filled) => self.for_member.push_back(Told::Filled(filled)),
+                CoreEffect::Whole => self.for_member.push_back(MemberNews::Whole { core }),
+                CoreEffect::Filled(filled) => self.for_member.push_back(MemberNews::Filled(filled)),
                 CoreEffect::Doubted(store) => self.effects.push(Effect::Doubted(store)),
                 CoreEffect::Settled(settled) => {
-                    self.for_member.push_back(Told::Settled { core, settled });
+                    self.for_member.push_back(MemberNews::Settled { core, settled });
                 }
                 CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
                 CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),

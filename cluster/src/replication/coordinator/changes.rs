@@ -8,7 +8,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::super::expiry;
-use super::super::op::{Common, Computed, Level, OpId, Outcome, Status, Targets, Told, Why};
+use super::super::op::{Common, Computed, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
 use super::super::quorum::Quorum;
 use super::super::round::{Phase, Progress, Round};
 use super::AGAIN;
@@ -209,7 +209,7 @@ impl Coordinator {
                 let record = mutation.filter(|_| round.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                round.on_promise(Told { from, rank, is_sure, record, charge })
+                round.on_promise(ReplicaCopy { from, rank, is_sure, record, charge })
             }
             ReplyKind::Accepted => round.on_accepted(from),
             _ => match status {

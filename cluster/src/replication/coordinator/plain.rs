@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::super::expiry;
-use super::super::op::{Common, Level, OpId, Outcome, Status, Targets, Told, Why};
+use super::super::op::{Common, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
 use super::super::quorum::Quorum;
 use super::super::read::{Progress as Reading, QuorumRead};
 use super::super::write::{Progress as Writing, QuorumWrite};
@@ -113,7 +113,7 @@ impl Coordinator {
                 let record = mutation.filter(|_| read.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                read.on_told(Told { from, rank, is_sure, record, charge })
+                read.on_told(ReplicaCopy { from, rank, is_sure, record, charge })
             }
             ReplyKind::Refused { reason, .. } => {
                 let status = status_of(reason);

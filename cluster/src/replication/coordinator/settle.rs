@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::super::account::{Account, Charge};
-use super::super::op::{OpId, Status, Targets, Told};
+use super::super::op::{OpId, ReplicaCopy, Status, Targets};
 use super::super::read::{Progress, QuorumRead};
 use super::super::{Archive, expiry};
 use super::{Coordinator, Output, status_of};
@@ -131,7 +131,7 @@ impl Coordinator {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                read.on_told(Told { from, rank, is_sure, record, charge: None })
+                read.on_told(ReplicaCopy { from, rank, is_sure, record, charge: None })
             }
             ReplyKind::Refused { reason, .. } => read.on_failure(from, status_of(reason)),
             _ => Progress::Pending,

@@ -315,7 +315,7 @@ impl Machine {
     pub(super) fn finish(&mut self, runner: Runner, result: Result<(), Error>, version: Version) {
         match runner {
             Runner::Job(mut job) => {
-                job.told(version);
+                job.on_version(version);
                 self.ended.push_back(Ended::Job { job, end: result });
             }
             Runner::Request { request, part, out } => match result {

@@ -40,7 +40,7 @@ pub(super) fn info(call: TaskCall) -> Task {
             false => Taken::default(),
         };
         let is_loading = call.handle.is_replicated()
-            && !call.handle.told().await.is_ok_and(|state| state.own.is_some());
+            && !call.handle.cluster_state().await.is_ok_and(|state| state.own.is_some());
         let figures = Figures { totals, settings, taken, is_loading };
         let mut report = String::new();
         for (name, write) in SECTIONS {
