@@ -12,7 +12,7 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::replication::{
     Applied, Archive, Computed, Config, Context, Coordinator, Excerpt, Level, OpId, Output,
-    Quorums, Records, Replica, Standing, Unready, View, Work,
+    Quorums, Records, Replica, ReplicaState, Unready, View, Work,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -187,9 +187,14 @@ fn whatever_a_replica_is_asked(source: &mut Source<'_>) {
             1 => Some(Unready::Refused(Reason::DiskFull)),
             _ => None,
         };
-        let standings = [Standing::Serving, Standing::Serving, Standing::Frozen, Standing::Empty];
-        let standing = source.pick(&standings);
-        let context = Context { view: &view, standing, is_whole: &|_| false, wall };
+        let standings = [
+            ReplicaState::Serving,
+            ReplicaState::Serving,
+            ReplicaState::Frozen,
+            ReplicaState::Empty,
+        ];
+        let replica_state = source.pick(&standings);
+        let context = Context { view: &view, replica_state, is_whole: &|_| false, wall };
         let mut body = Vec::new();
         message::push_ask(asking(source, view.epoch()), &archive(source, wall), &mut body);
         on_the_wire(source, &body, |message| {

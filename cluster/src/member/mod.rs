@@ -35,7 +35,7 @@ use std::time::Duration;
 use self::whereabouts::Whereabouts;
 use crate::identity::Sender;
 use crate::model::{MemberId, NodeId};
-use crate::replication::Standing;
+use crate::replication::ReplicaState;
 use crate::swim::{self, Swim};
 use crate::time::{Instant, Now};
 use crate::topology::agreement::{self, Agreement, Answer, Failure, Request, Survey, Tag, Via};
@@ -191,7 +191,7 @@ pub struct ClusterState {
     /// Members that have announced their stop. They still answer earlier requests.
     pub stopping: BTreeSet<NodeId>,
     /// The state of this node's copies.
-    pub standing: Standing,
+    pub replica_state: ReplicaState,
     /// True when an earlier process of this node was in the cluster.
     pub has_restarted: bool,
 }
@@ -503,7 +503,10 @@ impl Member {
                 break;
             }
         }
-        if self.state.as_ref().is_some_and(|state| state.standing != self.standing(&state.topology))
+        if self
+            .state
+            .as_ref()
+            .is_some_and(|state| state.replica_state != self.replica_state(&state.topology))
         {
             self.tell_again(now);
         }
@@ -607,7 +610,7 @@ impl Member {
         self.outputs.extend(self.agreed.clone().map(Output::Installed));
         self.tell(now, topology, placement);
         self.new_members = Some(self.others());
-        if self.state.as_ref().is_some_and(|state| state.standing == Standing::Empty) {
+        if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
             self.outputs.push_back(Output::Lost);
         }
     }
@@ -639,14 +642,14 @@ impl Member {
         let stopping = topology.members.iter().filter(|member| has_left(member.id()));
         let alive = topology.members.iter().filter(|member| is_alive(member.id()));
         let suspected = alive.clone().filter(|member| is_suspected(member.id()));
-        let standing = self.standing(&topology);
+        let replica_state = self.replica_state(&topology);
         let state = ClusterState {
             own: topology.member(self.agreement.own().member.id()).map(topology::Member::node),
             suspected: suspected.map(topology::Member::node).collect(),
             alive: alive.map(topology::Member::node).collect(),
             stopping: stopping.map(topology::Member::node).collect(),
-            standing,
-            has_restarted: self.agreement.has_restarted() || standing == Standing::Empty,
+            replica_state,
+            has_restarted: self.agreement.has_restarted() || replica_state == ReplicaState::Empty,
             topology,
             placement,
         };
@@ -656,18 +659,18 @@ impl Member {
     }
 
     /// The standing of this node in a topology.
-    fn standing(&self, topology: &Topology) -> Standing {
+    fn replica_state(&self, topology: &Topology) -> ReplicaState {
         let own = &self.agreement.own().member;
         let has_lost_data = |member: &topology::Member| member.store != own.store;
         let is_behind = |member: &topology::Member| topology.behind.contains(&member.node);
         if topology.member(own.id()).is_some_and(has_lost_data) {
-            Standing::Empty
+            ReplicaState::Empty
         } else if self.agreement.is_frozen() {
-            Standing::Frozen
+            ReplicaState::Frozen
         } else if topology.member(own.id()).is_some_and(is_behind) {
-            Standing::Behind
+            ReplicaState::Behind
         } else {
-            Standing::Serving
+            ReplicaState::Serving
         }
     }
 
@@ -676,7 +679,8 @@ impl Member {
         let installed = self.agreement.current().map(|it| it.epoch);
         let told = self.state.as_ref().map(|it| it.topology.epoch);
         assert_eq!(installed, told, "what holds was told");
-        let standing = self.state.as_ref().map(|it| (it.standing, self.standing(&it.topology)));
-        assert!(standing.is_none_or(|(told, is)| told == is), "how the node stands was told");
+        let replica_state =
+            self.state.as_ref().map(|it| (it.replica_state, self.replica_state(&it.topology)));
+        assert!(replica_state.is_none_or(|(told, is)| told == is), "how the node stands was told");
     }
 }

@@ -34,7 +34,7 @@ struct Node {
     member: Member,
     kept: Option<Vec<u8>>,
     /// The standings reported, with `None` for each survey.
-    told: Vec<Option<Standing>>,
+    told: Vec<Option<ReplicaState>>,
     vias: BTreeMap<Via, SocketAddr>,
 }
 
@@ -143,7 +143,7 @@ impl Net {
                     continue;
                 }
                 Output::State(state) => {
-                    node.told.push(Some(state.standing));
+                    node.told.push(Some(state.replica_state));
                     continue;
                 }
                 Output::Survey(via) => {
@@ -226,7 +226,7 @@ fn nodes_find_each_other_and_all_are_told_the_same() {
         let own = state.topology.by_node(state.own.unwrap()).unwrap();
         assert_eq!(own.address, address(number));
         assert_eq!(state.alive.len(), 3);
-        assert_eq!(state.standing, Standing::Serving);
+        assert_eq!(state.replica_state, ReplicaState::Serving);
     }
 }
 
@@ -262,7 +262,7 @@ fn nothing_is_written_from_before_a_survey_until_it_is_decided() {
     let told = &net.nodes[&address(1)].told;
     assert!(told.contains(&None), "it was surveyed for the flush");
     for (at, _) in told.iter().enumerate().filter(|(_, told)| told.is_none()) {
-        assert_eq!(told[..at].iter().rfind(|it| it.is_some()), Some(&Some(Standing::Frozen)));
+        assert_eq!(told[..at].iter().rfind(|it| it.is_some()), Some(&Some(ReplicaState::Frozen)));
     }
 }
 
@@ -272,7 +272,7 @@ fn who_is_gone_is_told_as_gone_and_who_is_back_as_back() {
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.run(Duration::from_secs(10));
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
-    assert_eq!(net.state(1).standing, Standing::Serving);
+    assert_eq!(net.state(1).replica_state, ReplicaState::Serving);
     assert_eq!(net.state(1).suspected.len(), 0, "that is no suspicion any more");
     net.start(3, 1, kept);
     assert_eq!(net.state(3).topology.members.len(), 3, "what was kept holds at once");
@@ -302,14 +302,16 @@ fn who_has_lost_its_store_says_so_until_it_was_taken_in_again() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.start(3, 2, kept);
-    assert_eq!(net.state(3).standing, Standing::Empty);
-    assert_eq!(net.nodes[&address(3)].told, [Some(Standing::Empty)]);
+    assert_eq!(net.state(3).replica_state, ReplicaState::Empty);
+    assert_eq!(net.nodes[&address(3)].told, [Some(ReplicaState::Empty)]);
     net.run(Duration::from_secs(20));
-    assert_eq!(net.state(3).standing, Standing::Behind);
-    for (core, standing) in [(1, Standing::Behind), (1, Standing::Behind), (0, Standing::Serving)] {
+    assert_eq!(net.state(3).replica_state, ReplicaState::Behind);
+    for (core, replica_state) in
+        [(1, ReplicaState::Behind), (1, ReplicaState::Behind), (0, ReplicaState::Serving)]
+    {
         net.handle(address(3), Input::Whole { core, core_count: 2 });
         net.run(Duration::from_secs(2));
-        assert_eq!(net.state(3).standing, standing, "core {core}");
+        assert_eq!(net.state(3).replica_state, replica_state, "core {core}");
     }
 }
 
@@ -366,7 +368,7 @@ fn a_first_node_that_has_lost_its_directory_forms_no_second_cluster() {
     let state = lost.state().expect("it has asked for the topology");
     assert_eq!((state.topology.cluster, state.own), (cluster, None));
     for number in [2, 3] {
-        assert_eq!(net.state(number).standing, Standing::Serving);
+        assert_eq!(net.state(number).replica_state, ReplicaState::Serving);
         assert_eq!(net.state(number).topology.members.len(), 3);
     }
 }

@@ -56,7 +56,7 @@ pub use self::coordinator::{Config, Coordinator, Excerpt, Output, Stats, op_of};
 pub use self::op::{Computed, Level, OpId, Outcome, Why, Work};
 pub use self::quorum::Quorums;
 pub use self::replica::{
-    Answer, Applied, Busy, Context, Hold, LEASE, PROMISE_COUNT_MAX, Records, Replica, Standing,
+    Answer, Applied, Busy, Context, Hold, LEASE, PROMISE_COUNT_MAX, Records, Replica, ReplicaState,
     Unready, comparable,
 };
 

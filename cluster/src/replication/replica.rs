@@ -107,7 +107,7 @@ pub enum Unready {
 
 /// The state of a node's copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ReplicaState {
     /// The node serves its copies.
     Serving,
     /// The node serves nothing while the topology is being changed.
@@ -126,7 +126,7 @@ pub struct Context<'a> {
     /// The topology and the reachable members.
     pub view: &'a View,
     /// The state of the node's copies.
-    pub standing: Standing,
+    pub replica_state: ReplicaState,
     /// For a node that is behind: true when it has caught up on a token.
     pub is_whole: &'a dyn Fn(Token) -> bool,
     /// The present wall time.
@@ -135,10 +135,10 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// The state of the node's copies of one token.
-    fn standing_of(&self, token: Token) -> Standing {
-        match self.standing {
-            Standing::Behind if (self.is_whole)(token) => Standing::Serving,
-            standing => standing,
+    fn state_of(&self, token: Token) -> ReplicaState {
+        match self.replica_state {
+            ReplicaState::Behind if (self.is_whole)(token) => ReplicaState::Serving,
+            replica_state => replica_state,
         }
     }
 }
@@ -444,7 +444,7 @@ impl Replica {
 /// The refusal, when the replica cannot be compared.
 pub fn comparable(context: &Context<'_>, ask: Ask, token: Token) -> Result<bool, ReplyKind> {
     match unfit(context, ask, token) {
-        None => Ok(context.standing_of(token) == Standing::Serving),
+        None => Ok(context.state_of(token) == ReplicaState::Serving),
         Some(reason) => Err(ReplyKind::Refused { epoch: context.view.epoch(), reason }),
     }
 }
@@ -458,20 +458,20 @@ fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
     if ask.epoch != context.view.since(token) {
         return Some(Reason::Epoch);
     }
-    match context.standing_of(token) {
-        Standing::Empty => Some(Reason::Empty),
-        Standing::Frozen => Some(Reason::Frozen),
-        Standing::Behind
+    match context.state_of(token) {
+        ReplicaState::Empty => Some(Reason::Empty),
+        ReplicaState::Frozen => Some(Reason::Frozen),
+        ReplicaState::Behind
             if matches!(ask.kind, AskKind::Read | AskKind::Prepare | AskKind::Accept) =>
         {
             Some(Reason::Behind)
         }
-        Standing::Doubtful
+        ReplicaState::Doubtful
             if matches!(ask.kind, AskKind::Read | AskKind::Prepare | AskKind::Accept) =>
         {
             Some(Reason::Frozen)
         }
-        Standing::Serving | Standing::Behind | Standing::Doubtful => {
+        ReplicaState::Serving | ReplicaState::Behind | ReplicaState::Doubtful => {
             (!context.view.is_mine(token)).then_some(Reason::NotMine)
         }
     }

@@ -252,8 +252,8 @@ impl Shards {
     }
 
     /// The state of a hold, as of the last turn.
-    pub fn standing(&self, hold: Hold) -> HoldState {
-        self.shards[usize::from(hold.shard - self.first)].standing(hold.position)
+    pub fn hold_state(&self, hold: Hold) -> HoldState {
+        self.shards[usize::from(hold.shard - self.first)].hold_state(hold.position)
     }
 
     /// The position up to which the holds of each shard are decided.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::agreement::{Failure, Survey, Via};
 use gridkv_cluster::wire::body;
@@ -200,7 +200,12 @@ impl Control {
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
         let serves = |runtime: &mut Runtime| {
-            runtime.state.core.machine.as_ref().is_some_and(|it| it.standing() == Standing::Serving)
+            runtime
+                .state
+                .core
+                .machine
+                .as_ref()
+                .is_some_and(|it| it.replica_state() == ReplicaState::Serving)
         };
         match handle.on_all_cores(serves).await {
             Ok(serve) if serve.iter().all(|it| *it) => {}

@@ -320,7 +320,7 @@ fn long_id(member: &MemberStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_cluster::replication::Standing;
+    use gridkv_cluster::replication::ReplicaState;
     use gridkv_cluster::topology::{Change, Member};
     use gridkv_cluster::wire::VERSION;
 
@@ -364,7 +364,7 @@ mod tests {
             suspected: BTreeSet::new(),
             stopping: BTreeSet::new(),
             has_restarted: false,
-            standing: Standing::Serving,
+            replica_state: ReplicaState::Serving,
         };
         Leaders::new(&cluster_state, heard.iter().copied().map(NodeId).collect())
     }

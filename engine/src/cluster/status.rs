@@ -7,7 +7,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::Compared;
 use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::endpoint::Endpoint;
@@ -232,11 +232,11 @@ impl Status {
         let seen: BTreeMap<u64, &swim::Member> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
         if let Some(cluster_state) = &control.cluster_state {
-            let standing = match cluster_state.standing {
-                Standing::Serving | Standing::Doubtful => "serving",
-                Standing::Frozen => "frozen",
-                Standing::Empty => "empty",
-                Standing::Behind => "behind",
+            let standing = match cluster_state.replica_state {
+                ReplicaState::Serving | ReplicaState::Doubtful => "serving",
+                ReplicaState::Frozen => "frozen",
+                ReplicaState::Empty => "empty",
+                ReplicaState::Behind => "behind",
             };
             self.standing = if cluster_state.own.is_some() { standing } else { "joining" };
             for member in &cluster_state.topology.members {

@@ -613,7 +613,7 @@ fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
         counters.waits.note(Reason::Log, count, took);
         longest = longest.max(took);
     };
-    let output = session.replies.take_output(|hold| core.shards.standing(hold), leave);
+    let output = session.replies.take_output(|hold| core.shards.hold_state(hold), leave);
     state.note_wait(longest, &[b"(writes that waited for the disk)"], &session.client);
     output
 }

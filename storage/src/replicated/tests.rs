@@ -5,7 +5,7 @@ mod comparison;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::replication::{Standing, View};
+use gridkv_cluster::replication::{ReplicaState, View};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Member, Topology};
 use gridkv_cluster::wire::VERSION;
@@ -91,7 +91,7 @@ impl World {
     ) {
         let context = Context {
             view: &self.view,
-            standing: Standing::Serving,
+            replica_state: ReplicaState::Serving,
             is_whole: &|_| false,
             wall: START,
         };
@@ -122,7 +122,7 @@ impl World {
         while let Some((ticket, result)) = self.shard.store_mut().poll_ready() {
             let context = Context {
                 view: &self.view,
-                standing: Standing::Serving,
+                replica_state: ReplicaState::Serving,
                 is_whole: &|_| false,
                 wall: START,
             };

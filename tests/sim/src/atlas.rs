@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 use gridkv_cluster::{Instant, NodeId};
 use gridkv_storage::Durability;
 use gridkv_storage::disk::SimulatedDisk;
@@ -148,7 +148,7 @@ impl World {
         let Some(process) = it.process.as_ref().filter(|_| !it.is_rotten) else { return };
         let Some(own) = process.own().filter(|_| self.atlas.is_open(node)) else { return };
         let is_behind = process.topology().is_none_or(|it| it.behind.contains(&own.0));
-        if process.standing() == Standing::Serving && !is_behind {
+        if process.replica_state() == ReplicaState::Serving && !is_behind {
             self.atlas.heal(self.now, node, Some(own));
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::member::ClusterState;
-use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, Standing};
+use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, ReplicaState};
 use gridkv_cluster::topology::agreement::Survey;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
@@ -265,8 +265,8 @@ impl Core {
 
     /// The standing of its copies.
     #[must_use]
-    pub(crate) fn standing(&self) -> Standing {
-        self.machine().standing()
+    pub(crate) fn replica_state(&self) -> ReplicaState {
+        self.machine().replica_state()
     }
 
     /// Whether nothing waits here, neither requests nor answers.

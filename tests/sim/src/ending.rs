@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::{Level, Standing};
+use gridkv_cluster::replication::{Level, ReplicaState};
 use gridkv_cluster::topology::Change;
 
 use super::clients::key_of;
@@ -142,7 +142,7 @@ impl World {
         let replicas = placement.replicas(crate::token_of(&key_of(key)));
         let serves = |(_, process): &(usize, &super::process::Process)| {
             process.own().is_some_and(|own| replicas.contains(&own))
-                && process.standing() == Standing::Serving
+                && process.replica_state() == ReplicaState::Serving
         };
         self.running().filter(serves).count()
     }

@@ -47,7 +47,7 @@ impl World {
             let process = world.nodes[node].process.as_ref();
             process.is_some_and(|it| {
                 it.own().is_some()
-                    && it.standing() == gridkv_cluster::replication::Standing::Serving
+                    && it.replica_state() == gridkv_cluster::replication::ReplicaState::Serving
             })
         };
         let do_serve = |world: &Self| chosen.iter().all(|node| serves(world, *node));

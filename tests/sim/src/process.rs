@@ -16,7 +16,7 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member};
-use gridkv_cluster::replication::{Config, Level, Missed, Standing};
+use gridkv_cluster::replication::{Config, Level, Missed, ReplicaState};
 use gridkv_cluster::topology::agreement::{Request, Survey, Tag, Via};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Refusal, Topology};
@@ -187,14 +187,17 @@ impl Process {
     /// The members that the node believes alive or suspects, as short text.
     pub(super) fn seen(&self) -> String {
         let Some(state) = self.member.state() else { return "nobody".to_owned() };
-        format!("alive {:?}, suspected {:?}, {:?}", state.alive, state.suspected, state.standing)
+        format!(
+            "alive {:?}, suspected {:?}, {:?}",
+            state.alive, state.suspected, state.replica_state
+        )
     }
 
     /// The standing of the node: `Serving` only if all cores serve.
-    pub(super) fn standing(&self) -> Standing {
-        let mut standings = self.cores.iter().map(Core::standing);
-        let odd = standings.find(|standing| *standing != Standing::Serving);
-        odd.unwrap_or(Standing::Serving)
+    pub(super) fn replica_state(&self) -> ReplicaState {
+        let mut standings = self.cores.iter().map(Core::replica_state);
+        let odd = standings.find(|replica_state| *replica_state != ReplicaState::Serving);
+        odd.unwrap_or(ReplicaState::Serving)
     }
 
     pub(super) fn core_count(&self) -> usize {

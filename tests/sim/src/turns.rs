@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 use gridkv_storage::disk::SimulatedDisk;
 
 use super::event::Event;
@@ -44,7 +44,7 @@ impl World {
         }
         let it = &mut self.nodes[node];
         let Some(process) = &it.process else { return };
-        if process.member.state().is_some_and(|state| state.standing != Standing::Frozen) {
+        if process.member.state().is_some_and(|state| state.replica_state != ReplicaState::Frozen) {
             it.served_at = self.now;
         }
         let is_failed = process.has_failed();

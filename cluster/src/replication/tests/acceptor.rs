@@ -39,8 +39,12 @@ impl Acceptor {
     fn ask_of(&mut self, epoch: u64, kind: AskKind, mutation: &Mutation<'_>) -> ReplyKind {
         let token = self.view.placement.token(mutation.key);
         let wall = WallTime::from_millis(10_000);
-        let context =
-            Context { view: &self.view, standing: Standing::Serving, is_whole: &|_| false, wall };
+        let context = Context {
+            view: &self.view,
+            replica_state: ReplicaState::Serving,
+            is_whole: &|_| false,
+            wall,
+        };
         let ask = Ask { request: 1, epoch, kind };
         let (store, clock) = (&mut self.store, &mut self.clock);
         let answer = self.replica.handle(store, clock, &context, ask, (token, mutation));

@@ -119,7 +119,7 @@ fn a_promise_that_nobody_comes_back_to_does_not_keep_a_replica_from_being_mended
     let topology = cluster.nodes[&NodeId(3)].coordinator.view().unwrap().clone();
     let context = Context {
         view: &topology,
-        standing: Standing::Serving,
+        replica_state: ReplicaState::Serving,
         is_whole: &|_| false,
         wall: cluster.wall(),
     };

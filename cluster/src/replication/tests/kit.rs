@@ -250,8 +250,8 @@ impl Cluster {
         };
         let view = node.coordinator.view().unwrap().clone();
         let is_frozen = self.is_frozen && ask.kind == AskKind::Accept;
-        let standing = if is_frozen { Standing::Frozen } else { Standing::Serving };
-        let context = Context { view: &view, standing, is_whole: &|_| false, wall: now.wall };
+        let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
+        let context = Context { view: &view, replica_state, is_whole: &|_| false, wall: now.wall };
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));

@@ -21,7 +21,7 @@ struct One {
     store: Store,
     clock: HybridClock,
     view: View,
-    standing: Standing,
+    replica_state: ReplicaState,
 }
 
 impl One {
@@ -37,7 +37,7 @@ impl One {
             store: Store::default(),
             clock: HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max),
             view: View::new(topology, placement, Some(NodeId(1))),
-            standing: Standing::Serving,
+            replica_state: ReplicaState::Serving,
         }
     }
 
@@ -47,8 +47,12 @@ impl One {
     }
 
     fn handle(&mut self, ask: Ask, mutation: &Mutation<'_>) -> Result<Answer, Busy> {
-        let context =
-            Context { view: &self.view, standing: self.standing, is_whole: &|_| false, wall: WALL };
+        let context = Context {
+            view: &self.view,
+            replica_state: self.replica_state,
+            is_whole: &|_| false,
+            wall: WALL,
+        };
         let place = (Slot::of(mutation.key).first(), mutation);
         self.replica.handle(&mut self.store, &mut self.clock, &context, ask, place)
     }
@@ -360,11 +364,11 @@ fn a_node_answers_for_what_it_serves_and_in_its_epoch_only() {
     let refused = |reason| ReplyKind::Refused { epoch, reason };
     for kind in kinds {
         let mut one = One::new();
-        for standing in [Standing::Frozen, Standing::Empty, Standing::Behind] {
-            one.standing = standing;
-            let reason = match standing {
-                Standing::Frozen => Reason::Frozen,
-                Standing::Empty => Reason::Empty,
+        for replica_state in [ReplicaState::Frozen, ReplicaState::Empty, ReplicaState::Behind] {
+            one.replica_state = replica_state;
+            let reason = match replica_state {
+                ReplicaState::Frozen => Reason::Frozen,
+                ReplicaState::Empty => Reason::Empty,
                 _ if matches!(kind, AskKind::Write | AskKind::Repair) => continue,
                 _ => Reason::Behind,
             };
@@ -378,7 +382,7 @@ fn a_node_answers_for_what_it_serves_and_in_its_epoch_only() {
         assert_eq!(one.replica.promise_count(), 0);
     }
     let mut one = One::new();
-    one.standing = Standing::Behind;
+    one.replica_state = ReplicaState::Behind;
     assert_eq!(one.say(AskKind::Write, &mutation), WRITTEN, "it takes what is new");
     assert_eq!(one.say(AskKind::Repair, &put(b"b", 6)), WRITTEN);
 }
@@ -389,8 +393,8 @@ fn a_node_answers_for_keys_of_its_own_only() {
     let epoch = one.view.epoch();
     let is_foreign = |it: &Vec<u8>| !one.view.is_mine(Slot::of(it).first());
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(is_foreign).unwrap();
-    for standing in [Standing::Serving, Standing::Behind] {
-        one.standing = standing;
+    for replica_state in [ReplicaState::Serving, ReplicaState::Behind] {
+        one.replica_state = replica_state;
         let refused = ReplyKind::Refused { epoch, reason: Reason::NotMine };
         assert_eq!(one.say(AskKind::Write, &Mutation { key: &key, ..put(b"a", 5) }), refused);
     }
@@ -400,7 +404,7 @@ fn a_node_answers_for_keys_of_its_own_only() {
 #[test]
 fn a_clock_is_shown_to_whoever_asks() {
     let mut one = One::new();
-    one.standing = Standing::Empty;
+    one.replica_state = ReplicaState::Empty;
     let ask = Ask { request: REQUEST, epoch: 0, kind: AskKind::Clock };
     let answer = one.handle(ask, &ballot(0)).unwrap();
     assert_eq!(answer.reply, Some(Reply { request: REQUEST, kind: ReplyKind::Clock }));

@@ -223,7 +223,7 @@ impl Core {
     }
 
     pub(super) fn release(&mut self, hold: Hold, answers: HeldAnswers) {
-        let state = self.shards.standing(hold);
+        let state = self.shards.hold_state(hold);
         assert_ne!(state, HoldState::Waiting, "answers are released when their log is decided");
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
         for (asker, part, bytes) in answers.parts() {

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::member::ClusterState;
-use gridkv_cluster::replication::{Archive, Standing};
+use gridkv_cluster::replication::{Archive, ReplicaState};
 use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;
@@ -98,11 +98,11 @@ impl Marks {
     }
 
     /// The standing of the copies, in a node with this standing.
-    pub(super) const fn judge(&self, standing: Standing) -> Standing {
-        match (&self.check, standing) {
-            (Check::Failed { .. }, Standing::Serving) => Standing::Empty,
-            (Check::Asking { .. }, Standing::Serving) => Standing::Doubtful,
-            _ => standing,
+    pub(super) const fn judge(&self, replica_state: ReplicaState) -> ReplicaState {
+        match (&self.check, replica_state) {
+            (Check::Failed { .. }, ReplicaState::Serving) => ReplicaState::Empty,
+            (Check::Asking { .. }, ReplicaState::Serving) => ReplicaState::Doubtful,
+            _ => replica_state,
         }
     }
 
@@ -148,12 +148,12 @@ impl Marks {
         match &mut self.check {
             _ if state.own.is_none() => {}
             Check::Due
-                if state.standing == Standing::Serving
+                if state.replica_state == ReplicaState::Serving
                     && shards.iter().any(Shard::has_lost_records) =>
             {
                 self.check = Check::Failed { tell_at: now.at };
             }
-            Check::Due if state.standing == Standing::Serving => {
+            Check::Due if state.replica_state == ReplicaState::Serving => {
                 // Marks for writes since the store was opened may have been sent.
                 self.own.iter_mut().for_each(|own| own.opened = own.durable);
                 // An empty store may have been set back to a time when it was empty.
@@ -164,7 +164,7 @@ impl Marks {
             }
             Check::Asking { open, .. } => open.retain(|(node, _)| others.contains(node)),
             Check::Due | Check::Failed { .. }
-                if matches!(state.standing, Standing::Serving | Standing::Frozen) => {}
+                if matches!(state.replica_state, ReplicaState::Serving | ReplicaState::Frozen) => {}
             Check::Due | Check::Failed { .. } => self.check = Check::Moot,
             Check::Passed | Check::Moot => {}
         }

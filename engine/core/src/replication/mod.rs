@@ -45,7 +45,7 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{
-    self, Archive, Config, Context, Coordinator, OpId, Quorums, Standing, View,
+    self, Archive, Config, Context, Coordinator, OpId, Quorums, ReplicaState, View,
 };
 use gridkv_cluster::topology::agreement::Survey;
 use gridkv_cluster::topology::collection::Settled;
@@ -314,9 +314,9 @@ impl Machine {
     /// the time of the clock after them.
     pub fn survey(&mut self, shards: &Shards) -> Survey {
         if let Some(state) = &mut self.state
-            && state.standing == Standing::Serving
+            && state.replica_state == ReplicaState::Serving
         {
-            state.standing = Standing::Frozen;
+            state.replica_state = ReplicaState::Frozen;
         }
         // A node that is behind does not know what it held.
         let is_empty = !self.is_behind() && shards.iter().all(|shard| shard.is_empty());
@@ -502,8 +502,8 @@ impl Machine {
         }
         let Some(view) = self.coordinator.view().cloned() else { return false };
         let is_whole = |token| self.anti_entropy.is_whole(token);
-        let standing = self.standing();
-        let context = Context { view: &view, standing, is_whole: &is_whole, wall: now.wall };
+        let replica_state = self.replica_state();
+        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
         let shard = shards.by_index(wait.shard);
         let before = shard.waiting_bytes();
         let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
@@ -532,15 +532,15 @@ impl Machine {
 
     /// Whether the copies here may lack writes that they had acknowledged.
     pub fn is_behind(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.standing == Standing::Behind)
+        self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Behind)
     }
 
     /// Whether the copies of this core take writes, and count for reads.
-    pub fn standing(&self) -> Standing {
+    pub fn replica_state(&self) -> ReplicaState {
         match &self.state {
-            None => Standing::Frozen,
-            Some(_) if !self.clearing.is_done() => Standing::Frozen,
-            Some(state) => self.marks.judge(state.standing),
+            None => ReplicaState::Frozen,
+            Some(_) if !self.clearing.is_done() => ReplicaState::Frozen,
+            Some(state) => self.marks.judge(state.replica_state),
         }
     }
 
@@ -558,7 +558,7 @@ impl Machine {
         view.suspected.clone_from(&state.suspected);
         view.suspected.extend(self.handing.avoided());
         // Not while it is frozen or in doubt: that passes soon, and requests wait for it.
-        view.serves = !matches!(self.standing(), Standing::Empty | Standing::Behind);
+        view.serves = !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Behind);
         // Nodes that are stopping still answer earlier requests.
         let mut answering = view.reachable.clone();
         answering.extend(state.stopping.difference(&self.failing));
@@ -649,8 +649,8 @@ impl Machine {
         }
         let Some(view) = self.coordinator.view().cloned() else { return };
         let is_whole = |token| self.anti_entropy.is_whole(token);
-        let standing = self.standing();
-        let context = Context { view: &view, standing, is_whole: &is_whole, wall: now.wall };
+        let replica_state = self.replica_state();
+        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
         let shard = shards.of(token);
         let before = shard.waiting_bytes();
         shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);

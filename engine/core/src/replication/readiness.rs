@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::replication::{Standing, Why};
+use gridkv_cluster::replication::{ReplicaState, Why};
 use gridkv_cluster::{NodeId, Now, Slot};
 
 use super::Machine;
@@ -40,11 +40,11 @@ impl Machine {
             let (whole_count, count) = self.whole_count();
             reasons.push(Unready::Behind(count - whole_count, count));
         }
-        match self.marks.judge(state.standing) {
-            Standing::Serving | Standing::Behind => {}
-            Standing::Frozen => reasons.push(Unready::Frozen),
-            Standing::Doubtful => reasons.push(Unready::Doubtful),
-            Standing::Empty => reasons.push(Unready::Empty),
+        match self.marks.judge(state.replica_state) {
+            ReplicaState::Serving | ReplicaState::Behind => {}
+            ReplicaState::Frozen => reasons.push(Unready::Frozen),
+            ReplicaState::Doubtful => reasons.push(Unready::Doubtful),
+            ReplicaState::Empty => reasons.push(Unready::Empty),
         }
         if !self.clearing.is_done() {
             reasons.push(Unready::Clearing);
@@ -73,7 +73,7 @@ impl Machine {
         let Some(state) = &self.state else { return BTreeSet::new() };
         let is_open = |node: &&NodeId| Some(**node) != state.own && !self.unopened.contains(node);
         let others = state.alive.iter().filter(is_open).copied();
-        let own = state.own.filter(|_| state.standing != Standing::Empty);
+        let own = state.own.filter(|_| state.replica_state != ReplicaState::Empty);
         others.chain(own).collect()
     }
 }

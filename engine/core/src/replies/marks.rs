@@ -69,18 +69,18 @@ impl<H: Copy + PartialEq> Marks<H> {
     pub(super) fn settle(
         &mut self,
         output: &mut Vec<u8>,
-        standing: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(Hold) -> HoldState,
         lost: impl Fn() -> Vec<u8>,
         mut leave: impl FnMut(H, usize),
     ) -> usize {
         while let Some(mark) = self.marks.front().copied() {
-            let standing = standing(mark.hold);
-            if standing == HoldState::Waiting {
+            let hold_state = hold_state(mark.hold);
+            if hold_state == HoldState::Waiting {
                 break;
             }
             self.marks.pop_front();
             leave(mark.held, mark.reply_count);
-            if standing == HoldState::Lost {
+            if hold_state == HoldState::Lost {
                 let errors = lost().repeat(mark.reply_count);
                 let (before, after) = (mark.end - mark.start, errors.len());
                 output.splice(mark.start..mark.end, errors);

@@ -368,10 +368,10 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     #[inline]
     pub fn take_output(
         &mut self,
-        standing: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(Hold) -> HoldState,
         leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
-        let output = self.take_ready(standing, leave);
+        let output = self.take_ready(hold_state, leave);
         self.flush();
         output
     }
@@ -379,7 +379,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     #[inline]
     fn take_ready(
         &mut self,
-        standing: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(Hold) -> HoldState,
         leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
         if self.marks.is_empty() {
@@ -391,7 +391,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             Reply::new(&mut error, Protocol::Resp2).error(failure);
             error
         };
-        let len = self.marks.settle(&mut self.output, standing, lost, leave);
+        let len = self.marks.settle(&mut self.output, hold_state, lost, leave);
         if len == self.output.len() {
             return std::mem::take(&mut self.output);
         }
@@ -508,11 +508,11 @@ mod tests {
 
     /// The output that leaves when the log is durable up to `position`.
     fn durable(replies: &mut Replies, position: u64) -> String {
-        let standing = |hold: Hold| match hold.position.0 <= position {
+        let hold_state = |hold: Hold| match hold.position.0 <= position {
             true => HoldState::Durable,
             false => HoldState::Waiting,
         };
-        String::from_utf8(replies.take_output(standing, |_, _| {})).unwrap()
+        String::from_utf8(replies.take_output(hold_state, |_, _| {})).unwrap()
     }
 
     #[test]
@@ -555,11 +555,11 @@ mod tests {
         held(&mut replies, "+OK\r\n", 2);
         held(&mut replies, "+OK\r\n", 2);
         replies.buffer().extend_from_slice(b"$1\r\nx\r\n");
-        let standing = |hold: Hold| match hold.position.0 {
+        let hold_state = |hold: Hold| match hold.position.0 {
             1 => HoldState::Durable,
             _ => HoldState::Lost,
         };
-        let output = String::from_utf8(replies.take_output(standing, |_, _| {})).unwrap();
+        let output = String::from_utf8(replies.take_output(hold_state, |_, _| {})).unwrap();
         let error = "-UNKNOWN the log could not be made durable: the write may be lost\r\n";
         assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
     }

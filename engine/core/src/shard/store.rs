@@ -622,7 +622,7 @@ impl Shard {
     }
 
     /// The state of a hold, as of the last turn.
-    pub(crate) fn standing(&self, position: LogPosition) -> HoldState {
+    pub(crate) fn hold_state(&self, position: LogPosition) -> HoldState {
         if position <= self.durable {
             HoldState::Durable
         } else if self.is_failed || self.is_blocked {

@@ -1,14 +1,14 @@
 //! A member that has lost its store, or the end of its log, serves all its copies again without
 //! help from outside.
 
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 
 use crate::world::World;
 
 pub(super) fn nodes_that_have_lost_data_heal(world: &World) -> Result<(), String> {
     for (node, process) in world.running() {
-        if process.own().is_some() && process.standing() != Standing::Serving {
-            return Err(format!("n{node} is {:?}", process.standing()));
+        if process.own().is_some() && process.replica_state() != ReplicaState::Serving {
+            return Err(format!("n{node} is {:?}", process.replica_state()));
         }
     }
     Ok(())

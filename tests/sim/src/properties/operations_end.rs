@@ -1,7 +1,7 @@
 //! After the last fault, and without new operations, all operations end, and no missed write
 //! remains for a peer that can take it.
 
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 
 use crate::world::World;
 
@@ -11,7 +11,7 @@ pub(super) fn operations_end(world: &World) -> Result<(), String> {
     }
     let mut empty = Vec::new();
     for (_, process) in world.running() {
-        if process.standing() != Standing::Serving {
+        if process.replica_state() != ReplicaState::Serving {
             empty.extend(process.own());
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Version;
-use gridkv_cluster::replication::Standing;
+use gridkv_cluster::replication::ReplicaState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_storage::Accepted;
 
@@ -72,7 +72,7 @@ fn copies(
     for (number, node) in world.nodes.iter_mut().enumerate() {
         let Some(process) = &mut node.process else { continue };
         let is_replica = process.own().is_some_and(|own| placement.replicas(token).contains(&own));
-        if !is_replica || process.standing() != Standing::Serving {
+        if !is_replica || process.replica_state() != ReplicaState::Serving {
             continue;
         }
         let storage = process.store_mut(token);

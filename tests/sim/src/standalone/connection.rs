@@ -150,7 +150,7 @@ impl Connection {
             else {
                 return None;
             };
-            bytes.extend(replies.take_output(|hold| core.shards.standing(hold), |(), _| {}));
+            bytes.extend(replies.take_output(|hold| core.shards.hold_state(hold), |(), _| {}));
             *is_held =
                 replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();
             replies.are_over().then_some(())
