@@ -139,7 +139,7 @@ pub enum Output {
     Settled(u64, Timestamp),
     /// This core's shards lack no record that peers could give. Repeated until the topology says
     /// so.
-    Whole {
+    CaughtUp {
         /// Sections without enough replicas that surely have all acknowledged writes: some may be lost.
         unsure_count: usize,
     },
@@ -573,7 +573,7 @@ impl AntiEntropy {
         let mut present = self.sections.iter().filter(|it| it.is_present);
         if is_behind && present.all(|it| it.is_whole(true)) {
             let unsure_count = self.sections.iter().filter(|it| it.is_unsure()).count();
-            self.outputs.push_back(Output::Whole { unsure_count });
+            self.outputs.push_back(Output::CaughtUp { unsure_count });
         }
     }
 

@@ -177,7 +177,7 @@ impl Cluster {
                 let kind = ReplyKind::Written { replaced: false };
                 self.own.on_merged(self.now, Reply { request: ask.request, kind }, true);
             }
-            Output::Whole { .. } => self.is_told_whole = true,
+            Output::CaughtUp { .. } => self.is_told_whole = true,
             Output::Forget(token, version) => {
                 let removed = self.copies.get_mut(&self.number).unwrap().0.remove(&token);
                 assert_eq!(removed, Some(version));

@@ -105,7 +105,7 @@ pub enum Input<'a> {
     /// Leave: other members are told.
     Leave,
     /// A core has compared its shards with enough peers to lack nothing that they have.
-    Whole {
+    CaughtUp {
         /// Number of the core.
         core: usize,
         /// Cores of the node.
@@ -323,7 +323,7 @@ impl Member {
                 self.whole.clear();
                 self.agreement.on_doubted(now.at, store);
             }
-            Input::Whole { core, core_count } => self.on_whole(now, (core, core_count)),
+            Input::CaughtUp { core, core_count } => self.on_caught_up(now, (core, core_count)),
             Input::Filled(filled) => self.tell_agreement(now, agreement::Input::Filled(filled)),
             Input::Settled { core, core_count, settled } => {
                 self.on_settled(now, (core, core_count), settled);
@@ -445,11 +445,11 @@ impl Member {
         self.agreement.must_join() || self.swim.is_seeking()
     }
 
-    fn on_whole(&mut self, now: Now, (core, core_count): (usize, usize)) {
+    fn on_caught_up(&mut self, now: Now, (core, core_count): (usize, usize)) {
         assert!(core < core_count);
         self.whole.insert(core);
         if self.whole.len() == core_count {
-            self.tell_agreement(now, agreement::Input::Whole);
+            self.tell_agreement(now, agreement::Input::CaughtUp);
         }
     }
 

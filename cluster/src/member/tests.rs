@@ -309,7 +309,7 @@ fn who_has_lost_its_store_says_so_until_it_was_taken_in_again() {
     for (core, replica_state) in
         [(1, ReplicaState::Behind), (1, ReplicaState::Behind), (0, ReplicaState::Serving)]
     {
-        net.handle(address(3), Input::Whole { core, core_count: 2 });
+        net.handle(address(3), Input::CaughtUp { core, core_count: 2 });
         net.run(Duration::from_secs(2));
         assert_eq!(net.state(3).replica_state, replica_state, "core {core}");
     }

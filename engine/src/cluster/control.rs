@@ -430,9 +430,9 @@ impl Runtime {
     }
 
     /// Called when a core has fetched everything that peers have and it lacked.
-    pub(super) fn on_whole(&mut self, core: usize, core_count: usize) {
+    pub(super) fn on_caught_up(&mut self, core: usize, core_count: usize) {
         self.with_control(|control, desk| {
-            control.tell_member(desk, Input::Whole { core, core_count });
+            control.tell_member(desk, Input::CaughtUp { core, core_count });
         });
     }
 

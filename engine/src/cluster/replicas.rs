@@ -78,7 +78,7 @@ impl Runtime {
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, move |core| core.on_doubted(store));
             }
-            Output::Whole { unsure_count } => {
+            Output::CaughtUp { unsure_count } => {
                 if unsure_count > 0 {
                     tracing::warn!(
                         parts = unsure_count,
@@ -88,7 +88,7 @@ impl Runtime {
                 }
                 let (core, core_count) = (self.state.id, self.state.node.ports.len());
                 // Repeated if the mailbox is full.
-                let told = move |control: &mut Self| control.on_whole(core, core_count);
+                let told = move |control: &mut Self| control.on_caught_up(core, core_count);
                 let _ = control::try_post(&self.state.node, told);
             }
         }

@@ -145,7 +145,7 @@ pub(crate) enum Effect {
         entry: Vec<u8>,
     },
     /// Tell the node's membership that the core lacks nothing any more that peers have.
-    Whole,
+    CaughtUp,
     /// Tell the membership that the core has filled slots that are moving to the node.
     Filled(Vec<Filled>),
     /// Tell the membership that the core has compared all its copies in a round of the collection,
@@ -542,7 +542,7 @@ impl Core {
                 Output::CommandReply { link, entry } => {
                     Effect::CommandReply { link: link.0, entry }
                 }
-                Output::Whole { .. } => Effect::Whole,
+                Output::CaughtUp { .. } => Effect::CaughtUp,
                 Output::Filled(filled) => Effect::Filled(filled),
                 Output::Settled(settled) => Effect::Settled(settled),
                 Output::Doubted(store) => Effect::Doubted(store),

@@ -44,7 +44,7 @@ pub(super) enum Item {
 /// News of a core for the membership machine.
 pub(super) enum MemberNews {
     /// The core lacks nothing that peers have.
-    Whole { core: usize },
+    CaughtUp { core: usize },
     /// The core has filled slots.
     Filled(Vec<Filled>),
     /// The core has compared all its copies in a round of the collection.

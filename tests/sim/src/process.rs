@@ -554,7 +554,7 @@ impl Process {
                 let core_count = self.cores.len();
                 let input = match told {
                     MemberNews::Filled(filled) => member::Input::Filled(filled),
-                    MemberNews::Whole { core } => member::Input::Whole { core, core_count },
+                    MemberNews::CaughtUp { core } => member::Input::CaughtUp { core, core_count },
                     MemberNews::Settled { core, settled } => {
                         member::Input::Settled { core, core_count, settled }
                     }
@@ -622,7 +622,7 @@ impl Process {
                 CoreEffect::CommandReply { link, entry } => {
                     self.reply_frame(link).commands.extend_from_slice(&entry);
                 }
-                CoreEffect::Whole => self.for_member.push_back(MemberNews::Whole { core }),
+                CoreEffect::CaughtUp => self.for_member.push_back(MemberNews::CaughtUp { core }),
                 CoreEffect::Filled(filled) => self.for_member.push_back(MemberNews::Filled(filled)),
                 CoreEffect::Doubted(store) => self.effects.push(Effect::Doubted(store)),
                 CoreEffect::Settled(settled) => {

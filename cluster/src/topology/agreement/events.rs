@@ -42,7 +42,7 @@ pub enum Input {
     /// The seeds from here on: a newcomer asks them to join.
     Seeds(Vec<SocketAddr>),
     /// This node has recovered the writes that it had acknowledged in a lost store.
-    Whole,
+    CaughtUp,
     /// This node has filled slots that it has to keep.
     Filled(Vec<Filled>),
     /// This node has compared all its copies in a round of the collection; all writes up to the

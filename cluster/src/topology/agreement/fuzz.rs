@@ -285,7 +285,7 @@ impl Rig {
             }
             7 if source.is_rare(4) => return self.restart(),
             7 => Input::Wish(Tag(source.number()), change(source)),
-            _ if source.is_rare(3) => Input::Whole,
+            _ if source.is_rare(3) => Input::CaughtUp,
             _ => Input::Heard(address(source), Epoch(source.number())),
         };
         self.agreement.handle(self.now, self.wall, input);

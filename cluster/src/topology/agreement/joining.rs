@@ -53,7 +53,7 @@ impl Agreement {
     }
 
     /// Proposes that this node has recovered all that it may have lost.
-    pub(super) fn on_whole(&mut self, now: Instant) {
+    pub(super) fn on_caught_up(&mut self, now: Instant) {
         let change = Change::Heal(self.own.member.id, self.own.member.store);
         if !self.wishes.iter().any(|wish| wish.change == change) {
             self.wish(now, (None, false), change);

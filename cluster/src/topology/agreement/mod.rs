@@ -313,7 +313,7 @@ impl Agreement {
             }
             Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
             Input::Seeds(seeds) => self.own.seeds = seeds,
-            Input::Whole => self.on_whole(now),
+            Input::CaughtUp => self.on_caught_up(now),
             Input::Filled(filled) => self.on_filled(now, filled),
             Input::Settled(round, floor) => self.on_settled(now, round, floor),
         }

@@ -523,7 +523,7 @@ fn what_a_node_says_of_its_copies_is_wanted_once() {
     let round = net.node(2).current().unwrap().collection.round;
     net.cut.push(second);
     for _ in 0..WISH_COUNT_MAX {
-        net.handle(2, Input::Whole);
+        net.handle(2, Input::CaughtUp);
         net.handle(2, Input::Settled(round, Timestamp(5)));
         net.handle(2, Input::Settled(round + 1, Timestamp(6)));
     }

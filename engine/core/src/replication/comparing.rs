@@ -53,10 +53,10 @@ impl Machine {
                 }
                 Output::Merge { ask, record } => self.local.push_back((ask, record)),
                 // These three are repeated. What was deleted must not come back after a crash.
-                Output::Whole { .. } | Output::Settled(..) | Output::Filled(_)
+                Output::CaughtUp { .. } | Output::Settled(..) | Output::Filled(_)
                     if !self.has_forgotten(shards) => {}
-                Output::Whole { unsure_count } => {
-                    self.outputs.push_back(super::Output::Whole { unsure_count });
+                Output::CaughtUp { unsure_count } => {
+                    self.outputs.push_back(super::Output::CaughtUp { unsure_count });
                 }
                 Output::Settled(round, floor) => {
                     self.tell_when_durable(now, shards, (round, floor));

@@ -111,7 +111,7 @@ pub enum Output {
     CommandReply { link: LinkId, entry: Vec<u8> },
     /// Tell the node's membership that this core lacks nothing any more that peers have. `unsure_count`
     /// is the number of parts of which all replicas may have lacked something.
-    Whole { unsure_count: usize },
+    CaughtUp { unsure_count: usize },
     /// Tell the membership that this core has filled slots that are moving here.
     Filled(Vec<Filled>),
     /// Tell the membership that this core has compared all its copies in a round of the collection.
