@@ -112,7 +112,7 @@ pub enum Input<'a> {
         core_count: usize,
     },
     /// This node's store has less than it has acknowledged, so it counts as a new store with this number.
-    Doubted(u64),
+    DataLossSuspected(u64),
     /// A core has filled slots that are moving to this node.
     Filled(Vec<Filled>),
     /// A core has compared all its copies in a round of the collection.
@@ -319,9 +319,9 @@ impl Member {
             Input::WishWithLoss(tag, change) => {
                 self.tell_agreement(now, agreement::Input::WishWithLoss(tag, change));
             }
-            Input::Doubted(store) => {
+            Input::DataLossSuspected(store) => {
                 self.whole.clear();
-                self.agreement.on_doubted(now.at, store);
+                self.agreement.on_data_loss_suspected(now.at, store);
             }
             Input::CaughtUp { core, core_count } => self.on_caught_up(now, (core, core_count)),
             Input::Filled(filled) => self.tell_agreement(now, agreement::Input::Filled(filled)),

@@ -437,10 +437,12 @@ impl Runtime {
     }
 
     /// Called when a store has lost data that was acknowledged under the number `store`.
-    pub(super) fn on_doubted(&mut self, store: u64) {
+    pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
         let cluster = self.state.node.cluster.as_ref();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
-        self.with_control(|control, desk| control.tell_member(desk, Input::Doubted(store)));
+        self.with_control(|control, desk| {
+            control.tell_member(desk, Input::DataLossSuspected(store))
+        });
     }
 
     /// Called when a core has filled slots that are moving to this node.

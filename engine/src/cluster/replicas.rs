@@ -74,9 +74,11 @@ impl Runtime {
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, told);
             }
-            Output::Doubted(store) => {
+            Output::DataLossSuspected(store) => {
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.state.node, move |core| core.on_doubted(store));
+                let _ = control::try_post(&self.state.node, move |core| {
+                    core.on_data_loss_suspected(store)
+                });
             }
             Output::CaughtUp { unsure_count } => {
                 if unsure_count > 0 {

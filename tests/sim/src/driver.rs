@@ -152,7 +152,7 @@ pub(crate) enum Effect {
     /// including messages that had arrived before.
     Settled(Settled),
     /// Tell the membership that the store of that number has lost acknowledged writes.
-    Doubted(u64),
+    DataLossSuspected(u64),
     /// A request has ended, with the client's reply or the text of an error.
     Replied {
         /// The request's tag.
@@ -545,7 +545,7 @@ impl Core {
                 Output::CaughtUp { .. } => Effect::CaughtUp,
                 Output::Filled(filled) => Effect::Filled(filled),
                 Output::Settled(settled) => Effect::Settled(settled),
-                Output::Doubted(store) => Effect::Doubted(store),
+                Output::DataLossSuspected(store) => Effect::DataLossSuspected(store),
                 Output::Traced(_) => continue,
             };
             self.effects.push_back(effect);

@@ -82,7 +82,7 @@ pub(super) enum Effect {
     /// Bytes for the agreement to store in its file.
     Keep(Vec<u8>),
     /// The store with this number has lost data.
-    Doubted(u64),
+    DataLossSuspected(u64),
     /// The members do not let it in, as its program is too old.
     Outdated,
 }

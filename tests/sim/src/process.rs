@@ -624,7 +624,9 @@ impl Process {
                 }
                 CoreEffect::CaughtUp => self.for_member.push_back(MemberNews::CaughtUp { core }),
                 CoreEffect::Filled(filled) => self.for_member.push_back(MemberNews::Filled(filled)),
-                CoreEffect::Doubted(store) => self.effects.push(Effect::Doubted(store)),
+                CoreEffect::DataLossSuspected(store) => {
+                    self.effects.push(Effect::DataLossSuspected(store))
+                }
                 CoreEffect::Settled(settled) => {
                     self.for_member.push_back(MemberNews::Settled { core, settled });
                 }

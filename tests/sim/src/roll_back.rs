@@ -114,7 +114,7 @@ impl World {
     }
 
     /// Handles a node's discovery that its store has lost data.
-    pub(super) fn on_doubted(&mut self, node: usize, store: u64) {
+    pub(super) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
         let it = &mut self.nodes[node];
         if it.store != store {
             // Another core has reported it before.
@@ -125,6 +125,6 @@ impl World {
         let (store, now) = (it.store, self.node_now(node));
         self.report.count("stores that were found to be set back");
         let process = self.nodes[node].process.as_mut().expect("it was just there");
-        process.on_member(now, gridkv_cluster::member::Input::Doubted(store));
+        process.on_member(now, gridkv_cluster::member::Input::DataLossSuspected(store));
     }
 }

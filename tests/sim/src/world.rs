@@ -515,7 +515,7 @@ impl World {
             Effect::Flushing(asked) => self.on_flushing(node, asked),
             Effect::Flushed { asked, result } => self.on_flushed(node, asked, result),
             Effect::Keep(bytes) => self.keep(node, bytes),
-            Effect::Doubted(store) => self.on_doubted(node, store),
+            Effect::DataLossSuspected(store) => self.on_data_loss_suspected(node, store),
             // Somebody upgrades it.
             Effect::Outdated => {
                 self.nodes[node].version = VERSION;

@@ -47,7 +47,7 @@ impl Agreement {
     }
 
     /// Gives this node's store a new identity, and tells the members.
-    pub fn on_doubted(&mut self, now: Instant, store: u64) {
+    pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
         self.own.member.store = store;
         self.ask_at = Some(now);
     }

@@ -515,7 +515,7 @@ fn what_a_node_says_of_its_copies_is_wanted_once() {
     let (second, id) = (member(2).address, member(2).id);
     // The node has a new store.
     let (now, agreement) = (net.now, net.nodes.get_mut(&second).unwrap());
-    agreement.on_doubted(now, 77);
+    agreement.on_data_loss_suspected(now, 77);
     assert!(agreement.must_join());
     net.run(Duration::from_secs(1));
     assert_eq!(net.node(1).current().unwrap().behind, [2]);
@@ -622,7 +622,7 @@ fn those_who_can_let_a_node_in_or_know_more_are_asked_in_turn() {
 #[test]
 fn a_member_with_another_store_says_which_member_it_is() {
     let (mut agreement, _) = second_of_two();
-    agreement.on_doubted(Instant::ZERO, 77);
+    agreement.on_data_loss_suspected(Instant::ZERO, 77);
     let (_, request) = asked(&mut agreement, 1).remove(0);
     let Request::Join { member: told, .. } = request else { panic!("{request:?}") };
     assert_eq!(told, Member { node: 2, store: 77, ..member(2) });

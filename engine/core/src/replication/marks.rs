@@ -218,7 +218,7 @@ impl Machine {
             && *tell_at <= now.at
         {
             *tell_at = now.at + TELL_EVERY;
-            self.outputs.push_back(Output::Doubted(store));
+            self.outputs.push_back(Output::DataLossSuspected(store));
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let is_written = |(own, shard): (&Own, &Shard)| shard.appended() > own.settling.0;

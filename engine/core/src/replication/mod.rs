@@ -117,7 +117,7 @@ pub enum Output {
     /// Tell the membership that this core has compared all its copies in a round of the collection.
     Settled(Settled),
     /// Tell the membership that the store of that number has lost acknowledged writes.
-    Doubted(u64),
+    DataLossSuspected(u64),
     /// Log a part of a traced operation.
     Traced(traces::Span),
 }
