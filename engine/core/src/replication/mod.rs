@@ -33,9 +33,9 @@ mod commands;
 mod comparing;
 pub(crate) mod handing;
 mod leaving;
-mod marks;
 pub mod readiness;
 pub mod traces;
+mod watermarks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -66,8 +66,8 @@ use self::collecting::Collecting;
 use self::commands::Pending;
 use self::handing::{Handing, KNOWN_AFTER};
 use self::leaving::Leaving;
-use self::marks::Marks;
 use self::traces::{Part as Traced, Traces};
+use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
 use crate::job::Job;
@@ -163,7 +163,7 @@ pub struct Machine {
     clearing: Clearing,
     leaving: Leaving,
     collecting: Collecting,
-    marks: Marks,
+    watermarks: Watermarks,
     /// The time of the latest event, and the time until which commands of other nodes are refused
     /// because the node stood still.
     last_at: Instant,
@@ -220,7 +220,7 @@ impl Machine {
             clearing: Clearing::default(),
             leaving: Leaving::default(),
             collecting: Collecting::default(),
-            marks: Marks::default(),
+            watermarks: Watermarks::default(),
             last_at: Instant::ZERO,
             refuses_until: Instant::ZERO,
             is_draining: false,
@@ -270,8 +270,12 @@ impl Machine {
         let now = has_work.then_some(Instant::ZERO);
         let comparing = self.anti_entropy.poll_timeout();
         let handing = [self.handing.due_at(), self.handing.avoided_until()].into_iter().flatten();
-        let others =
-            [handing.min(), self.marks.due_at(), self.clearing.due_at(), self.leaving.due_at()];
+        let others = [
+            handing.min(),
+            self.watermarks.due_at(),
+            self.clearing.due_at(),
+            self.leaving.due_at(),
+        ];
         let times = [now, self.coordinator.poll_timeout(), comparing].into_iter().chain(others);
         times.flatten().min()
     }
@@ -379,7 +383,7 @@ impl Machine {
         self.assert_drained();
         let (cleared, collected) =
             (state.topology.cleared(), state.topology.collection.collected());
-        self.marks.begin(now, shards, &state, self.drift_max * 2);
+        self.watermarks.begin(now, shards, &state, self.drift_max * 2);
         self.state = Some(state);
         self.refresh_view(now);
         self.clear_through(now, shards, cleared);
@@ -540,7 +544,7 @@ impl Machine {
         match &self.state {
             None => ReplicaState::Frozen,
             Some(_) if !self.clearing.is_done() => ReplicaState::Frozen,
-            Some(state) => self.marks.judge(state.replica_state),
+            Some(state) => self.watermarks.judge(state.replica_state),
         }
     }
 

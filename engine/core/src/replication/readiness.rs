@@ -40,7 +40,7 @@ impl Machine {
             let (whole_count, count) = self.whole_count();
             reasons.push(Unready::Behind(count - whole_count, count));
         }
-        match self.marks.judge(state.replica_state) {
+        match self.watermarks.judge(state.replica_state) {
             ReplicaState::Serving | ReplicaState::Behind => {}
             ReplicaState::Frozen => reasons.push(Unready::Frozen),
             ReplicaState::Doubtful => reasons.push(Unready::Doubtful),

@@ -19,17 +19,17 @@ struct Mark<H> {
     held: H,
 }
 
-pub(super) struct Marks<H> {
+pub(super) struct HoldMarks<H> {
     marks: VecDeque<Mark<H>>,
 }
 
-impl<H> Default for Marks<H> {
+impl<H> Default for HoldMarks<H> {
     fn default() -> Self {
         Self { marks: VecDeque::new() }
     }
 }
 
-impl<H: Copy + PartialEq> Marks<H> {
+impl<H: Copy + PartialEq> HoldMarks<H> {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.marks.is_empty()

@@ -24,7 +24,7 @@ mod marks;
 
 use std::collections::VecDeque;
 
-use self::marks::Marks;
+use self::marks::HoldMarks;
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::reply_to::Part;
@@ -54,7 +54,7 @@ const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
 const SLOT_BYTES: usize = 256 << 10;
 
 enum Slot<B, H> {
-    Ready(Vec<u8>, Marks<H>),
+    Ready(Vec<u8>, HoldMarks<H>),
     /// The remaining pieces of a reply, and their length.
     Pieces(VecDeque<Vec<u8>>, usize),
     /// The same, of a reply that goes on.
@@ -93,7 +93,7 @@ pub type Complete<B> = (B, usize);
 /// The queue of replies. The driver may attach a note `B` to a reply that comes later, and `H` to one that is held.
 pub struct Replies<B, H> {
     output: Vec<u8>,
-    marks: Marks<H>,
+    marks: HoldMarks<H>,
     slots: VecDeque<Slot<B, H>>,
     base: u64,
     /// The numbers of slots that wait, and of those among them whose reply may be as long as a value.
@@ -107,7 +107,7 @@ impl<B, H> Default for Replies<B, H> {
     fn default() -> Self {
         Self {
             output: Vec::new(),
-            marks: Marks::default(),
+            marks: HoldMarks::default(),
             slots: VecDeque::new(),
             base: 0,
             waiting_count: 0,
@@ -126,7 +126,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             Some(slot) => slot.len(),
         };
         if before >= SLOT_BYTES {
-            self.push(Slot::Ready(Vec::new(), Marks::default()));
+            self.push(Slot::Ready(Vec::new(), HoldMarks::default()));
         }
     }
 
@@ -142,7 +142,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             return &mut self.output;
         }
         if !matches!(self.slots.back(), Some(Slot::Ready(..))) {
-            self.push(Slot::Ready(Vec::new(), Marks::default()));
+            self.push(Slot::Ready(Vec::new(), HoldMarks::default()));
         }
         match self.slots.back_mut() {
             Some(Slot::Ready(bytes, _)) => bytes,
@@ -227,7 +227,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
         let reply = waiting.complete();
         let complete = (waiting.begun.clone(), reply.len());
-        self.fill(index, Slot::Ready(reply, Marks::default()));
+        self.fill(index, Slot::Ready(reply, HoldMarks::default()));
         Some(complete)
     }
 
@@ -307,7 +307,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
                         Some(piece) if is_left(piece) => return,
                         Some(piece) => {
                             *left -= piece.len();
-                            (pieces.pop_front().unwrap_or_default(), Marks::default())
+                            (pieces.pop_front().unwrap_or_default(), HoldMarks::default())
                         }
                         None => {
                             self.slots.pop_front();

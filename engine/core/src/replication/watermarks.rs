@@ -10,7 +10,7 @@
 //! A mark is sent [`TELL_EVERY`] after a write, and covers only what was durable by then. So a store that is opened
 //! with less than its mark has lost data. From then on it counts as a new store, and fetches what it lacks: see
 //! [`gridkv_cluster::anti_entropy`]. Until the peers that answer have sent their marks, but no longer than the
-//! `patience` given to [`Marks::begin`], the core's copies accept writes, and count for no read and no vote.
+//! `patience` given to [`Watermarks::begin`], the core's copies accept writes, and count for no read and no vote.
 //!
 //! Two losses are not detected: that of the last second before a stop, and one that no running peer
 //! remembers.
@@ -37,7 +37,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// The marks of one of this core's shards.
 #[derive(Clone, Copy, Debug)]
-struct Own {
+struct OwnWatermarks {
     shard: u16,
     /// The durable version when the peers were first asked.
     opened: Version,
@@ -68,8 +68,8 @@ enum Check {
 
 /// The marks of this core's shards, and those that peers have told it.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
-    own: Vec<Own>,
+pub(super) struct Watermarks {
+    own: Vec<OwnWatermarks>,
     /// The number of this node's store in the topology, which is part of all marks.
     store: Option<u64>,
     check: Check,
@@ -80,7 +80,7 @@ pub(super) struct Marks {
     tell_at: Option<Instant>,
 }
 
-impl Marks {
+impl Watermarks {
     /// The time of the next work.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let check = match &self.check {
@@ -127,7 +127,7 @@ impl Marks {
             let own = |shard: &Shard| {
                 let (durable, position) = (shard.resume_after(), shard.appended());
                 let settling = (position, durable);
-                Own {
+                OwnWatermarks {
                     shard: shard.index(),
                     opened: durable,
                     durable,
@@ -199,13 +199,13 @@ impl Machine {
         let Some(store) = state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store)
         else {
             // A node that is no member has acknowledged nothing.
-            (self.marks.tell_at, self.marks.check) = (None, Check::Moot);
+            (self.watermarks.tell_at, self.watermarks.check) = (None, Check::Moot);
             return;
         };
-        let marks = &mut self.marks;
-        if let Check::Asking { open, ask_at, until } = &mut marks.check {
+        let watermarks = &mut self.watermarks;
+        if let Check::Asking { open, ask_at, until } = &mut watermarks.check {
             if open.is_empty() || *until <= now.at {
-                marks.check = Check::Passed;
+                watermarks.check = Check::Passed;
             } else if *ask_at <= now.at {
                 *ask_at = now.at + ASK_EVERY;
                 for (node, shard) in open.iter() {
@@ -214,38 +214,38 @@ impl Machine {
                 }
             }
         }
-        if let Check::Failed { tell_at } = &mut marks.check
+        if let Check::Failed { tell_at } = &mut watermarks.check
             && *tell_at <= now.at
         {
             *tell_at = now.at + TELL_EVERY;
             self.outputs.push_back(Output::DataLossSuspected(store));
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
-        let is_written = |(own, shard): (&Own, &Shard)| shard.appended() > own.settling.0;
-        if marks.tell_at.is_none() && marks.own.iter().zip(logs()).any(is_written) {
-            marks.tell_at = Some(now.at + TELL_EVERY);
+        let is_written = |(own, shard): (&OwnWatermarks, &Shard)| shard.appended() > own.settling.0;
+        if watermarks.tell_at.is_none() && watermarks.own.iter().zip(logs()).any(is_written) {
+            watermarks.tell_at = Some(now.at + TELL_EVERY);
         }
         // Peers that are still asked for an old mark are sent no new one.
-        if marks.are_asked() || marks.tell_at.is_none_or(|at| at > now.at) {
+        if watermarks.are_asked() || watermarks.tell_at.is_none_or(|at| at > now.at) {
             return;
         }
-        marks.tell_at = None;
-        if marks.hearers.is_empty() {
+        watermarks.tell_at = None;
+        if watermarks.hearers.is_empty() {
             return;
         }
-        for (own, shard) in marks.own.iter_mut().zip(logs()) {
+        for (own, shard) in watermarks.own.iter_mut().zip(logs()) {
             assert_eq!(own.shard, shard.index());
             if shard.is_durable(own.settling.0) {
                 own.durable = own.settling.1;
                 own.settling = (shard.appended(), shard.resume_after());
             }
             if own.settling.1 > own.durable {
-                marks.tell_at = Some(now.at + TELL_EVERY);
+                watermarks.tell_at = Some(now.at + TELL_EVERY);
             }
             if own.durable > own.told {
                 own.told = own.durable;
                 tracing::debug!(own.shard, "peers are told what is on disk");
-                for node in &marks.hearers {
+                for node in &watermarks.hearers {
                     let about = (own.shard, store, own.durable);
                     self.outputs.extend(ask(state, *node, AskKind::Mark, about));
                 }
@@ -255,7 +255,7 @@ impl Machine {
 
     /// The marks that a peer has sent.
     pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
-        let its = self.marks.peers.iter().filter(move |((node, _), _)| *node == peer);
+        let its = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
         its.map(|((_, shard), (_, version))| (*shard, *version))
     }
 
@@ -267,11 +267,11 @@ impl Machine {
         mutation: &Mutation<'_>,
     ) {
         let Some((shard, store)) = read(mutation) else { return };
-        let known = self.marks.peers.get(&(from, shard)).filter(|(known, _)| *known == store);
+        let known = self.watermarks.peers.get(&(from, shard)).filter(|(known, _)| *known == store);
         let known = known.map_or(Version::ZERO, |(_, version)| *version);
         if ask.kind == AskKind::Mark {
             let latest = known.max(mutation.version);
-            self.marks.peers.insert((from, shard), (store, latest));
+            self.watermarks.peers.insert((from, shard), (store, latest));
             return;
         }
         let kind = ReplyKind::Recalled { mark: known.into() };
@@ -281,7 +281,7 @@ impl Machine {
 
     /// Handles a peer's answer with the mark that it has for a shard of this core's.
     pub(super) fn on_recalled(&mut self, from: NodeId, request: u64, mark: Version) {
-        self.marks.on_recalled(from, request, mark);
+        self.watermarks.on_recalled(from, request, mark);
     }
 }
 
@@ -324,33 +324,33 @@ mod tests {
     }
 
     /// A core of one shard that has asked a peer for its mark.
-    fn asking() -> Marks {
+    fn asking() -> Watermarks {
         let (durable, told) = (version(5), Version::ZERO);
         let settling = (LogPosition(0), durable);
-        let mut marks = Marks::default();
-        marks.own.push(Own { shard: 0, opened: durable, durable, settling, told });
-        marks.on_store(Some(1));
+        let mut watermarks = Watermarks::default();
+        watermarks.own.push(OwnWatermarks { shard: 0, opened: durable, durable, settling, told });
+        watermarks.on_store(Some(1));
         let (ask_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
-        marks.check = Check::Asking { open: BTreeSet::from([(PEER, 0)]), ask_at, until };
-        marks
+        watermarks.check = Check::Asking { open: BTreeSet::from([(PEER, 0)]), ask_at, until };
+        watermarks
     }
 
     #[test]
     fn a_store_with_less_than_a_peer_remembers_is_not_what_it_was() {
         for (mark, is_failed) in [(5, false), (6, true)] {
-            let mut marks = asking();
-            marks.on_store(Some(1));
-            marks.on_recalled(PEER, request_of(0), version(mark));
-            assert_eq!(matches!(marks.check, Check::Failed { .. }), is_failed, "{mark}");
+            let mut watermarks = asking();
+            watermarks.on_store(Some(1));
+            watermarks.on_recalled(PEER, request_of(0), version(mark));
+            assert_eq!(matches!(watermarks.check, Check::Failed { .. }), is_failed, "{mark}");
         }
     }
 
     /// Seed 0x484837: the node filled its stores, and then all over again.
     #[test]
     fn what_is_remembered_of_a_store_before_is_not_held_against_this_one() {
-        let mut marks = asking();
-        marks.on_store(Some(2));
-        marks.on_recalled(PEER, request_of(0), version(6));
-        assert!(matches!(marks.check, Check::Moot), "{:?}", marks.check);
+        let mut watermarks = asking();
+        watermarks.on_store(Some(2));
+        watermarks.on_recalled(PEER, request_of(0), version(6));
+        assert!(matches!(watermarks.check, Check::Moot), "{:?}", watermarks.check);
     }
 }
