@@ -246,7 +246,7 @@ impl Replica {
             AskKind::Accept => self.accept(records, request, (token, fence), mutation),
             AskKind::Prepare => self.prepare(records, request, token, mutation.key, version),
             // Requests about ranges go to the owner of the store: see `comparable`. Marks go to its driver.
-            AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::Recall => {
+            AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
             }
         };

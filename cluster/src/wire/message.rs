@@ -103,7 +103,7 @@ pub enum AskKind {
     /// store that the value names.
     Mark,
     /// Return the mark remembered for that shard and store.
-    Recall,
+    ReadWatermark,
     /// Compare the copies of a range. The mutation is a [`Question`](super::comparison::Question).
     Compare,
 }
@@ -309,7 +309,7 @@ mod tests {
             AskKind::Merge,
             AskKind::Clock,
             AskKind::Mark,
-            AskKind::Recall,
+            AskKind::ReadWatermark,
             AskKind::Compare,
         ];
         let asks = kinds.map(|kind| Head::Ask(Ask { request, epoch, kind }));

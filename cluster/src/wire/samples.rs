@@ -102,7 +102,7 @@ fn asks() -> Vec<Vec<u8>> {
         AskKind::Merge,
         AskKind::Clock,
         AskKind::Mark,
-        AskKind::Recall,
+        AskKind::ReadWatermark,
         AskKind::Compare,
     ];
     kinds.into_iter().map(push).collect()

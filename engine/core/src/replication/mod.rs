@@ -465,7 +465,7 @@ impl Machine {
                 match message {
                     Message::Ask(ask, mutation) => {
                         let token = tokens.next().expect("each that asks has one");
-                        if matches!(ask.kind, AskKind::Mark | AskKind::Recall) {
+                        if matches!(ask.kind, AskKind::Mark | AskKind::ReadWatermark) {
                             self.on_mark((from, link), ask, &mutation);
                             continue;
                         }

@@ -210,7 +210,7 @@ impl Machine {
                 *ask_at = now.at + ASK_EVERY;
                 for (node, shard) in open.iter() {
                     let about = (*shard, store, Version::ZERO);
-                    self.outputs.extend(ask(state, *node, AskKind::Recall, about));
+                    self.outputs.extend(ask(state, *node, AskKind::ReadWatermark, about));
                 }
             }
         }
