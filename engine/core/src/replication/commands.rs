@@ -20,7 +20,7 @@ use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
-use super::handing::Way;
+use super::forwarding::Way;
 use super::traces::Part as Traced;
 use super::{Ended, Machine, Output};
 use crate::commands::failure::Failure;
@@ -184,8 +184,8 @@ impl Machine {
         let step = match (&staged, runner.access()) {
             (Staged::Nothing, _) => {
                 // Requests for the key that already wait come first.
-                if !runner.is_for_others() && self.handing.must_wait(token, Way::Stays, None) {
-                    self.handing.wait(token, Incoming { runner, level, stays });
+                if !runner.is_for_others() && self.forwarding.must_wait(token, Way::Stays, None) {
+                    self.forwarding.wait(token, Incoming { runner, level, stays });
                 } else {
                     self.finish(runner, Ok(()), Version::ZERO);
                 }
@@ -207,16 +207,16 @@ impl Machine {
         let to = handed.as_ref().map(|(to, ..)| to.node);
         // The node that has handed them over keeps the order of its commands.
         let must_wait = match way {
-            Way::Stays if is_for_others => !stays && self.handing.must_others_wait(token),
-            _ => self.handing.must_wait(token, way, to),
+            Way::Stays if is_for_others => !stays && self.forwarding.must_others_wait(token),
+            _ => self.forwarding.must_wait(token, way, to),
         };
         if must_wait {
-            return self.handing.wait(token, Incoming { runner, level, stays });
+            return self.forwarding.wait(token, Incoming { runner, level, stays });
         }
         if let Some((to, way, entry)) = handed {
             return self.hand_over(now, (to, way), runner, entry);
         }
-        self.handing.begin_here(token, is_for_others);
+        self.forwarding.begin_here(token, is_for_others);
         let work = match staged {
             Staged::Wrote(draft) => Work::Write(draft),
             _ if step == Step::Change => Work::Change,
@@ -306,7 +306,7 @@ impl Machine {
     /// Ends work that was begun here: answers the client, and continues with requests that have
     /// waited for it.
     fn end(&mut self, runner: Runner, result: Result<(), Error>, version: Version) {
-        let waiting = self.handing.end_here(runner.token(), runner.is_for_others());
+        let waiting = self.forwarding.end_here(runner.token(), runner.is_for_others());
         self.finish(runner, result, version);
         self.ask_first(waiting);
     }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! - [`commands`]: turns clients' commands into operations
-//! - [`handing`]: hands changes to a node that proposes them better
+//! - [`forwarding`]: hands changes to a node that proposes them better
 //! - [`clearing`]: removes keys here after they were removed from all nodes
 //! - [`comparing`]: finds copies that differ from those of peers, and repairs them
 //! - [`leaving`]: removes slots that other nodes keep
@@ -31,7 +31,7 @@ mod clearing;
 pub(crate) mod collecting;
 mod commands;
 mod comparing;
-pub(crate) mod handing;
+pub(crate) mod forwarding;
 mod leaving;
 pub mod readiness;
 pub mod traces;
@@ -64,7 +64,7 @@ use smallvec::SmallVec;
 use self::clearing::Clearing;
 use self::collecting::Collecting;
 use self::commands::Pending;
-use self::handing::{Handing, KNOWN_AFTER};
+use self::forwarding::{Forwarding, KNOWN_AFTER};
 use self::leaving::Leaving;
 use self::traces::{Part as Traced, Traces};
 use self::watermarks::Watermarks;
@@ -175,7 +175,7 @@ pub struct Machine {
     /// Requests that were not begun yet.
     incoming: VecDeque<Incoming>,
     pending: BTreeMap<OpId, Pending>,
-    handing: Handing,
+    forwarding: Forwarding,
     /// Outputs of the coordinator that are still to be carried out.
     todo: VecDeque<replication::Output>,
     /// Messages of the coordinator to this core's own replicas, and their replies.
@@ -227,7 +227,7 @@ impl Machine {
             is_new_until: None,
             incoming: VecDeque::new(),
             pending: BTreeMap::new(),
-            handing: Handing::default(),
+            forwarding: Forwarding::default(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
             own_replies: VecDeque::new(),
@@ -251,7 +251,7 @@ impl Machine {
 
     /// The number of commands that were handed to other nodes.
     pub fn handed_count(&self) -> u64 {
-        self.handing.count()
+        self.forwarding.count()
     }
 
     /// Whether all records up to `version` were removed here.
@@ -261,7 +261,7 @@ impl Machine {
 
     /// Whether no client waits for an unfinished request.
     pub(crate) fn is_settled(&self) -> bool {
-        self.incoming.is_empty() && self.pending.is_empty() && self.handing.is_empty()
+        self.incoming.is_empty() && self.pending.is_empty() && self.forwarding.is_empty()
     }
 
     /// When to call [`Machine::turn`], if no event comes before.
@@ -269,9 +269,10 @@ impl Machine {
         let has_work = !self.incoming.is_empty() || self.is_collecting();
         let now = has_work.then_some(Instant::ZERO);
         let comparing = self.anti_entropy.poll_timeout();
-        let handing = [self.handing.due_at(), self.handing.avoided_until()].into_iter().flatten();
+        let forwarding =
+            [self.forwarding.due_at(), self.forwarding.avoided_until()].into_iter().flatten();
         let others = [
-            handing.min(),
+            forwarding.min(),
             self.watermarks.due_at(),
             self.clearing.due_at(),
             self.leaving.due_at(),
@@ -357,12 +358,12 @@ impl Machine {
         self.last_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
         let (is_late, is_handed_late) =
-            (is_due(self.coordinator.poll_timeout()), is_due(self.handing.due_at()));
+            (is_due(self.coordinator.poll_timeout()), is_due(self.forwarding.due_at()));
         if is_late {
             self.coordinator.handle_timeout(now);
         }
         // After a pause the answers may wait in the sockets.
-        let is_avoided_late = is_due(self.handing.avoided_until());
+        let is_avoided_late = is_due(self.forwarding.avoided_until());
         let has_other_silent =
             (is_handed_late && !has_stood_still || is_avoided_late) && self.avoid_silent(now);
         if is_handed_late {
@@ -560,7 +561,7 @@ impl Machine {
         });
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
-        view.suspected.extend(self.handing.avoided());
+        view.suspected.extend(self.forwarding.avoided());
         // Not while it is frozen or in doubt: that passes soon, and requests wait for it.
         view.serves = !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Behind);
         // Nodes that are stopping still answer earlier requests.

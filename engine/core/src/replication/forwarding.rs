@@ -99,7 +99,7 @@ pub(super) struct Handed {
 
 /// The commands that one core has handed over, and those that wait for them.
 #[derive(Default)]
-pub(super) struct Handing {
+pub(super) struct Forwarding {
     lanes: BTreeMap<Token, Lane>,
     handed: BTreeMap<u64, Handed>,
     next_id: u64,
@@ -107,7 +107,7 @@ pub(super) struct Handing {
     avoided: BTreeMap<NodeId, Instant>,
 }
 
-impl Handing {
+impl Forwarding {
     /// Whether no command was handed over or waits.
     pub(super) fn is_empty(&self) -> bool {
         self.handed.is_empty() && self.lanes.values().all(|lane| lane.waiting.is_empty())
@@ -239,7 +239,7 @@ impl Machine {
             Some(Asker::Peer { deadline, .. }) => deadline.min(until),
             _ => until,
         };
-        let id = self.handing.next_id;
+        let id = self.forwarding.next_id;
         let encode = |protocol, words| {
             let protocol = if protocol == Protocol::Resp3 { 3 } else { 2 };
             Command { id, deadline, protocol, is_relayed, words }.encode()
@@ -264,15 +264,15 @@ impl Machine {
         entry: Vec<u8>,
     ) {
         assert_ne!(way, Way::Stays, "what stays is not sent");
-        let (id, token) = (self.handing.next_id, runner.token());
-        self.handing.next_id += 1;
+        let (id, token) = (self.forwarding.next_id, runner.token());
+        self.forwarding.next_id += 1;
         // The other node has the full time limit from when it begins.
         let until = now.at + self.request_timeout + ON_THE_WAY;
-        assert!(self.handing.due_at().is_none_or(|due_at| due_at <= until), "in their order");
+        assert!(self.forwarding.due_at().is_none_or(|due_at| due_at <= until), "in their order");
         let is_relayed = way == Way::GoesOn;
         self.traces.begin(now.at, Traced::Handed(id, to.node), runner.name(), runner.key());
-        self.handing.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
-        let lane = self.handing.lanes.entry(token).or_default();
+        self.forwarding.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
+        let lane = self.forwarding.lanes.entry(token).or_default();
         lane.away += 1;
         lane.away_to = Some(to.node);
         lane.relayed += u32::from(is_relayed);
@@ -288,9 +288,9 @@ impl Machine {
 
     /// Takes back a command that no other node has begun, or will: it is run here.
     fn take_back(&mut self, id: u64) {
-        let Some(handed) = self.handing.handed.remove(&id) else { return };
+        let Some(handed) = self.forwarding.handed.remove(&id) else { return };
         let token = handed.runner.token();
-        let lane = self.handing.lanes.get_mut(&token).expect("it was begun");
+        let lane = self.forwarding.lanes.get_mut(&token).expect("it was begun");
         lane.waiting.push_front(Incoming::unsent(handed.runner));
         self.end_handed(token, handed.is_relayed);
     }
@@ -361,7 +361,7 @@ impl Machine {
         while !rest.is_empty() {
             count += 1;
             let CommandReply { id, clock, version, end, bytes } = CommandReply::take(&mut rest)?;
-            if self.handing.handed.get(&id).is_some_and(|handed| handed.node != from) {
+            if self.forwarding.handed.get(&id).is_some_and(|handed| handed.node != from) {
                 // Another node was handed this command: only its reply counts.
                 continue;
             }
@@ -371,7 +371,7 @@ impl Machine {
             let part = match end {
                 End::Reply => Part::Reply,
                 End::Count(counts) => Part::Count(counts),
-                End::Failed if self.handing.is_tried_here(id) => {
+                End::Failed if self.forwarding.is_tried_here(id) => {
                     self.take_back(id);
                     continue;
                 }
@@ -381,7 +381,7 @@ impl Machine {
                     continue;
                 }
             };
-            if let Some(handed) = self.handing.handed.remove(&id) {
+            if let Some(handed) = self.forwarding.handed.remove(&id) {
                 self.traces.end(now.at, Traced::Handed(id, handed.node), "answered");
                 let token = handed.runner.token();
                 self.end_elsewhere(handed.runner, (part, end), bytes, version);
@@ -394,10 +394,10 @@ impl Machine {
 
     /// Ends handed commands that are not waited for any longer, with an unknown outcome.
     pub(super) fn give_up_handed(&mut self, is_over: impl Fn(&Handed) -> bool) {
-        let handed = &self.handing.handed;
+        let handed = &self.forwarding.handed;
         let ids: Vec<u64> = handed.iter().filter(|it| is_over(it.1)).map(|it| *it.0).collect();
         for id in ids {
-            let handed = self.handing.handed.remove(&id).expect("it was just listed");
+            let handed = self.forwarding.handed.remove(&id).expect("it was just listed");
             let token = handed.runner.token();
             self.finish(handed.runner, Err(UNANSWERED), Version::ZERO);
             self.end_handed(token, handed.is_relayed);
@@ -407,7 +407,7 @@ impl Machine {
     /// Avoids the nodes that have left a command without an answer, and those of before no longer than needed.
     /// Returns whether these are other nodes than before.
     pub(super) fn avoid_silent(&mut self, now: Now) -> bool {
-        let Handing { avoided, handed, .. } = &mut self.handing;
+        let Forwarding { avoided, handed, .. } = &mut self.forwarding;
         let before = avoided.len();
         avoided.retain(|_, until| *until > now.at);
         let has_ended = avoided.len() < before;
@@ -438,7 +438,7 @@ impl Machine {
     }
 
     fn end_handed(&mut self, token: Token, is_relayed: bool) {
-        let waiting = self.handing.end_away(token, is_relayed);
+        let waiting = self.forwarding.end_away(token, is_relayed);
         self.ask_first(waiting);
     }
 }
