@@ -74,7 +74,7 @@ pub(super) enum Way {
 
 /// The numbers of unfinished commands for one token.
 #[derive(Default)]
-struct Lane {
+struct KeyQueue {
     /// Run by this core's coordinator for clients of this node.
     here: u32,
     /// Run by this core's coordinator for clients of other nodes.
@@ -100,7 +100,7 @@ pub(super) struct Handed {
 /// The commands that one core has handed over, and those that wait for them.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    lanes: BTreeMap<Token, Lane>,
+    queues: BTreeMap<Token, KeyQueue>,
     handed: BTreeMap<u64, Handed>,
     next_id: u64,
     /// Nodes that have left a command without an answer, with the end of the time for which they are avoided.
@@ -110,7 +110,7 @@ pub(super) struct Forwarding {
 impl Forwarding {
     /// Whether no command was handed over or waits.
     pub(super) fn is_empty(&self) -> bool {
-        self.handed.is_empty() && self.lanes.values().all(|lane| lane.waiting.is_empty())
+        self.handed.is_empty() && self.queues.values().all(|queue| queue.waiting.is_empty())
     }
 
     /// The number of commands ever handed over.
@@ -143,14 +143,14 @@ impl Forwarding {
     /// Whether a command for the token has to wait. One that is handed over (`to` a node) waits for those that run
     /// here or on a third node, and the other way round; all wait behind those that wait already.
     pub(super) fn must_wait(&self, token: Token, way: Way, to: Option<NodeId>) -> bool {
-        self.lanes.get(&token).is_some_and(|lane| {
+        self.queues.get(&token).is_some_and(|queue| {
             let others = match way {
-                Way::Stays => lane.away,
-                Way::Goes if lane.away_to != to => lane.here + lane.away,
-                Way::Goes => lane.here,
-                Way::GoesOn => lane.here + lane.here_for_others,
+                Way::Stays => queue.away,
+                Way::Goes if queue.away_to != to => queue.here + queue.away,
+                Way::Goes => queue.here,
+                Way::GoesOn => queue.here + queue.here_for_others,
             };
-            others > 0 || !lane.waiting.is_empty()
+            others > 0 || !queue.waiting.is_empty()
         })
     }
 
@@ -158,52 +158,52 @@ impl Forwarding {
     /// more. It waits for nothing else, so that no two nodes wait for each other.
     pub(super) fn must_others_wait(&self, token: Token) -> bool {
         let is_theirs = |it: &Incoming| it.runner.is_for_others();
-        let lane = self.lanes.get(&token);
-        lane.is_some_and(|lane| lane.relayed > 0 || lane.waiting.iter().any(is_theirs))
+        let queue = self.queues.get(&token);
+        queue.is_some_and(|queue| queue.relayed > 0 || queue.waiting.iter().any(is_theirs))
     }
 
     pub(super) fn wait(&mut self, token: Token, incoming: Incoming) {
-        self.lanes.entry(token).or_default().waiting.push_back(incoming);
+        self.queues.entry(token).or_default().waiting.push_back(incoming);
     }
 
     /// Counts a command that begins here.
     pub(super) fn begin_here(&mut self, token: Token, is_for_others: bool) {
-        *self.lanes.entry(token).or_default().count_here(is_for_others) += 1;
+        *self.queues.entry(token).or_default().count_here(is_for_others) += 1;
     }
 
     /// Counts a command that has ended here. Returns the commands that have waited for it.
     #[must_use]
     pub(super) fn end_here(&mut self, token: Token, is_for_others: bool) -> VecDeque<Incoming> {
-        let lane = self.lanes.get_mut(&token).expect("it was begun");
-        let count = lane.count_here(is_for_others);
+        let queue = self.queues.get_mut(&token).expect("it was begun");
+        let count = queue.count_here(is_for_others);
         assert!(*count > 0, "what has ended here was begun here");
         *count -= 1;
         self.end(token)
     }
 
     fn end_away(&mut self, token: Token, is_relayed: bool) -> VecDeque<Incoming> {
-        let lane = self.lanes.get_mut(&token).expect("it was begun");
-        assert!(lane.away > 0, "what has come back was handed over");
-        lane.away -= 1;
-        lane.relayed -= u32::from(is_relayed);
-        assert!(lane.relayed <= lane.away, "what is relayed is away");
+        let queue = self.queues.get_mut(&token).expect("it was begun");
+        assert!(queue.away > 0, "what has come back was handed over");
+        queue.away -= 1;
+        queue.relayed -= u32::from(is_relayed);
+        assert!(queue.relayed <= queue.away, "what is relayed is away");
         self.end(token)
     }
 
     fn end(&mut self, token: Token) -> VecDeque<Incoming> {
-        let lane = self.lanes.get_mut(&token).expect("it was just looked at");
-        if lane.here > 0 || lane.away > 0 {
+        let queue = self.queues.get_mut(&token).expect("it was just looked at");
+        if queue.here > 0 || queue.away > 0 {
             return VecDeque::new();
         }
-        let waiting = std::mem::take(&mut lane.waiting);
-        if lane.here_for_others == 0 {
-            self.lanes.remove(&token);
+        let waiting = std::mem::take(&mut queue.waiting);
+        if queue.here_for_others == 0 {
+            self.queues.remove(&token);
         }
         waiting
     }
 }
 
-impl Lane {
+impl KeyQueue {
     const fn count_here(&mut self, is_for_others: bool) -> &mut u32 {
         if is_for_others { &mut self.here_for_others } else { &mut self.here }
     }
@@ -272,10 +272,10 @@ impl Machine {
         let is_relayed = way == Way::GoesOn;
         self.traces.begin(now.at, Traced::Handed(id, to.node), runner.name(), runner.key());
         self.forwarding.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
-        let lane = self.forwarding.lanes.entry(token).or_default();
-        lane.away += 1;
-        lane.away_to = Some(to.node);
-        lane.relayed += u32::from(is_relayed);
+        let queue = self.forwarding.queues.entry(token).or_default();
+        queue.away += 1;
+        queue.away_to = Some(to.node);
+        queue.relayed += u32::from(is_relayed);
         self.outputs.push_back(Output::Command { to, id, entry });
     }
 
@@ -290,8 +290,8 @@ impl Machine {
     fn take_back(&mut self, id: u64) {
         let Some(handed) = self.forwarding.handed.remove(&id) else { return };
         let token = handed.runner.token();
-        let lane = self.forwarding.lanes.get_mut(&token).expect("it was begun");
-        lane.waiting.push_front(Incoming::unsent(handed.runner));
+        let queue = self.forwarding.queues.get_mut(&token).expect("it was begun");
+        queue.waiting.push_front(Incoming::unsent(handed.runner));
         self.end_handed(token, handed.is_relayed);
     }
 
