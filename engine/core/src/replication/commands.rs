@@ -20,7 +20,7 @@ use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
-use super::forwarding::Way;
+use super::forwarding::Route;
 use super::traces::Part as Traced;
 use super::{Ended, Machine, Output};
 use crate::commands::failure::Failure;
@@ -184,7 +184,7 @@ impl Machine {
         let step = match (&staged, runner.access()) {
             (Staged::Nothing, _) => {
                 // Requests for the key that already wait come first.
-                if !runner.is_for_others() && self.forwarding.must_wait(token, Way::Stays, None) {
+                if !runner.is_for_others() && self.forwarding.must_wait(token, Route::Stays, None) {
                     self.forwarding.wait(token, Incoming { runner, level, stays });
                 } else {
                     self.finish(runner, Ok(()), Version::ZERO);
@@ -200,21 +200,21 @@ impl Machine {
             if step == Step::Change && !stays { self.proposer(now, token) } else { None };
         // Another node hands commands over because this one seems to propose best. So this node proposes
         // them, or passes them on in its place.
-        let proposer = proposer.filter(|(_, way)| !is_for_others || *way == Way::GoesOn);
-        let handed =
-            proposer.and_then(|(to, way)| Some((to, way, self.encode_command(now, &runner, way)?)));
-        let way = handed.as_ref().map_or(Way::Stays, |(_, way, _)| *way);
+        let proposer = proposer.filter(|(_, route)| !is_for_others || *route == Route::GoesOn);
+        let handed = proposer
+            .and_then(|(to, route)| Some((to, route, self.encode_command(now, &runner, route)?)));
+        let route = handed.as_ref().map_or(Route::Stays, |(_, route, _)| *route);
         let to = handed.as_ref().map(|(to, ..)| to.node);
         // The node that has handed them over keeps the order of its commands.
-        let must_wait = match way {
-            Way::Stays if is_for_others => !stays && self.forwarding.must_others_wait(token),
-            _ => self.forwarding.must_wait(token, way, to),
+        let must_wait = match route {
+            Route::Stays if is_for_others => !stays && self.forwarding.must_others_wait(token),
+            _ => self.forwarding.must_wait(token, route, to),
         };
         if must_wait {
             return self.forwarding.wait(token, Incoming { runner, level, stays });
         }
-        if let Some((to, way, entry)) = handed {
-            return self.hand_over(now, (to, way), runner, entry);
+        if let Some((to, route, entry)) = handed {
+            return self.hand_over(now, (to, route), runner, entry);
         }
         self.forwarding.begin_here(token, is_for_others);
         let work = match staged {

@@ -64,7 +64,7 @@ const AVOIDED: Duration = Duration::from_secs(10);
 
 /// The node that runs a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Route {
     Stays,
     /// The node that proposes best.
     Goes,
@@ -142,13 +142,13 @@ impl Forwarding {
 
     /// Whether a command for the token has to wait. One that is handed over (`to` a node) waits for those that run
     /// here or on a third node, and the other way round; all wait behind those that wait already.
-    pub(super) fn must_wait(&self, token: Token, way: Way, to: Option<NodeId>) -> bool {
+    pub(super) fn must_wait(&self, token: Token, route: Route, to: Option<NodeId>) -> bool {
         self.queues.get(&token).is_some_and(|queue| {
-            let others = match way {
-                Way::Stays => queue.away,
-                Way::Goes if queue.away_to != to => queue.here + queue.away,
-                Way::Goes => queue.here,
-                Way::GoesOn => queue.here + queue.here_for_others,
+            let others = match route {
+                Route::Stays => queue.away,
+                Route::Goes if queue.away_to != to => queue.here + queue.away,
+                Route::Goes => queue.here,
+                Route::GoesOn => queue.here + queue.here_for_others,
             };
             others > 0 || !queue.waiting.is_empty()
         })
@@ -212,17 +212,17 @@ impl KeyQueue {
 impl Machine {
     /// The node that should propose changes of the token, if it is another one. `None` if this node is no
     /// member.
-    pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Way)> {
+    pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Route)> {
         let view = self.coordinator.view()?;
         let own = view.own?;
-        let (node, way) = match view.preferred(token)? {
-            node if node != own => (node, Way::Goes),
+        let (node, route) = match view.preferred(token)? {
+            node if node != own => (node, Route::Goes),
             _ if self.is_draining || self.is_new(now) => {
-                (view.preferred_beside(token, Some(own))?, Way::GoesOn)
+                (view.preferred_beside(token, Some(own))?, Route::GoesOn)
             }
             _ => return None,
         };
-        Some((place(self.state.as_ref()?, node, token)?, way))
+        Some((place(self.state.as_ref()?, node, token)?, route))
     }
 
     /// Whether some other nodes may not know yet that this node has started.
@@ -231,8 +231,13 @@ impl Machine {
     }
 
     /// Encodes the next command to hand over; `None` for a call without an equivalent command.
-    pub(super) fn encode_command(&self, now: Now, runner: &Runner, way: Way) -> Option<Vec<u8>> {
-        let is_relayed = way == Way::GoesOn;
+    pub(super) fn encode_command(
+        &self,
+        now: Now,
+        runner: &Runner,
+        route: Route,
+    ) -> Option<Vec<u8>> {
+        let is_relayed = route == Route::GoesOn;
         let until = now.wall + self.request_timeout;
         let deadline = match runner.asker() {
             // The client's own deadline still applies.
@@ -259,17 +264,17 @@ impl Machine {
     pub(super) fn hand_over(
         &mut self,
         now: Now,
-        (to, way): (Place, Way),
+        (to, route): (Place, Route),
         runner: Runner,
         entry: Vec<u8>,
     ) {
-        assert_ne!(way, Way::Stays, "what stays is not sent");
+        assert_ne!(route, Route::Stays, "what stays is not sent");
         let (id, token) = (self.forwarding.next_id, runner.token());
         self.forwarding.next_id += 1;
         // The other node has the full time limit from when it begins.
         let until = now.at + self.request_timeout + ON_THE_WAY;
         assert!(self.forwarding.due_at().is_none_or(|due_at| due_at <= until), "in their order");
-        let is_relayed = way == Way::GoesOn;
+        let is_relayed = route == Route::GoesOn;
         self.traces.begin(now.at, Traced::Handed(id, to.node), runner.name(), runner.key());
         self.forwarding.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
         let queue = self.forwarding.queues.entry(token).or_default();
