@@ -74,7 +74,7 @@ impl Rig {
                 let via = self.surveys.pop().unwrap_or_else(|| Via(source.number()));
                 Input::Surveyed(via, Survey { is_empty: source.flag(), latest: 0 })
             }
-            11 => Input::Wish(Tag(source.number()), change(source)),
+            11 => Input::ChangeRequest(Tag(source.number()), change(source)),
             12 => Input::Heard(address(source), Epoch(source.number())),
             _ if source.is_rare(16) => Input::Leave,
             _ if source.is_rare(4) => Input::Seeds(vec![address(source), member_address(source)]),

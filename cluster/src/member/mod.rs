@@ -93,9 +93,9 @@ pub enum Input<'a> {
     /// The answer to [`Output::Survey`], sent after every core has stopped taking writes.
     Surveyed(Via, Survey),
     /// This node wants a change of the topology.
-    Wish(Tag, Change),
-    /// As [`Input::Wish`], even if acknowledged writes are lost by the change: see [`Topology::lost_by`].
-    WishWithLoss(Tag, Change),
+    ChangeRequest(Tag, Change),
+    /// As [`Input::ChangeRequest`], even if acknowledged writes are lost by the change: see [`Topology::lost_by`].
+    ChangeRequestWithLoss(Tag, Change),
     /// The node at this address says that it belongs to a cluster of this name, in this epoch.
     Heard(SocketAddr, Epoch),
     /// A process at this address seems to have this node's identity.
@@ -313,11 +313,11 @@ impl Member {
             Input::Surveyed(via, survey) => {
                 self.tell_agreement(now, agreement::Input::Surveyed(via, survey));
             }
-            Input::Wish(tag, change) => {
-                self.tell_agreement(now, agreement::Input::Wish(tag, change));
+            Input::ChangeRequest(tag, change) => {
+                self.tell_agreement(now, agreement::Input::ChangeRequest(tag, change));
             }
-            Input::WishWithLoss(tag, change) => {
-                self.tell_agreement(now, agreement::Input::WishWithLoss(tag, change));
+            Input::ChangeRequestWithLoss(tag, change) => {
+                self.tell_agreement(now, agreement::Input::ChangeRequestWithLoss(tag, change));
             }
             Input::DataLossSuspected(store) => {
                 self.whole.clear();

@@ -256,7 +256,7 @@ fn a_node_whose_seeds_are_found_elsewhere_asks_there() {
 #[test]
 fn nothing_is_written_from_before_a_survey_until_it_is_decided() {
     let mut net = Net::three();
-    net.handle(address(2), Input::Wish(Tag(1), Change::Clear(1, 2)));
+    net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Clear(1, 2)));
     net.run(Duration::from_secs(2));
     assert!(net.state(1).topology.cleared() > crate::Version::ZERO);
     let told = &net.nodes[&address(1)].told;
@@ -396,7 +396,7 @@ fn nothing_that_depends_on_the_disk_is_done_before_it_is_there() {
     let mut net = Net::three();
     let epoch = net.state(1).topology.epoch;
     net.is_disk_slow = true;
-    net.handle(address(1), Input::Wish(Tag(1), Change::Replicas(2, 0)));
+    net.handle(address(1), Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
     net.run(Duration::from_secs(1));
     // No vote is on disk yet, neither its own nor another's.
     assert!((1..=3).all(|number| net.state(number).topology.epoch == epoch));

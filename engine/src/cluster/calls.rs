@@ -114,7 +114,7 @@ impl Handle {
             let version = runtime.state.core.machine.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
             // The receiver may have been dropped.
-            runtime.wish(change, Box::new(move |result| drop(sender.send(result))));
+            runtime.change_request(change, Box::new(move |result| drop(sender.send(result))));
             Some(version)
         };
         let version = self.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;

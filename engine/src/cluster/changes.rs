@@ -90,9 +90,10 @@ impl Handle {
         let (sender, receiver) = oneshot::async_channel();
         let accepts_loss = order.accepts_loss();
         let start = move |runtime: &mut Runtime| {
-            let wish = if accepts_loss { Runtime::wish_with_loss } else { Runtime::wish };
+            let change_request =
+                if accepts_loss { Runtime::request_with_loss } else { Runtime::change_request };
             // The receiver may have been dropped.
-            wish(runtime, change, Box::new(move |result| drop(sender.send(result))));
+            change_request(runtime, change, Box::new(move |result| drop(sender.send(result))));
         };
         self.on_core(CONTROL_CORE, start).await?;
         let result = receiver.await.map_err(|_| Error::Interrupted)?;

@@ -51,7 +51,7 @@ const DATAGRAMS: u32 = 2;
 pub(super) const TURN_COUNT_MAX: usize = 64;
 
 /// Called with the outcome of a requested change of the topology.
-pub(crate) type Wisher = Box<dyn FnOnce(Result<Epoch, Failure>) + Send>;
+pub(crate) type Callback = Box<dyn FnOnce(Result<Epoch, Failure>) + Send>;
 
 /// The state that only the control core has.
 pub(crate) struct Control {
@@ -66,7 +66,7 @@ pub(crate) struct Control {
     /// The links on which unanswered requests came.
     vias: BTreeMap<Via, LinkId>,
     next_via: u64,
-    wishers: BTreeMap<Tag, Wisher>,
+    wishers: BTreeMap<Tag, Callback>,
     pub(super) next_tag: u64,
     /// When to propose the keys again that were revoked here, if the members have not agreed on all.
     pub(super) propose_at: Option<Instant>,
@@ -250,8 +250,8 @@ impl Control {
                 Output::Survey(via) => super::calls::survey(desk.node, desk.core, via),
                 Output::State(state) => self.on_state(desk.node, state),
                 Output::Done(tag, result) => {
-                    if let Some(wisher) = self.wishers.remove(&tag) {
-                        wisher(result);
+                    if let Some(callback) = self.wishers.remove(&tag) {
+                        callback(result);
                     }
                 }
                 Output::Installed(topology) => self.on_installed(desk, topology),
@@ -457,21 +457,21 @@ impl Runtime {
         });
     }
 
-    /// Requests a change of the topology from the members; `wisher` is called with the outcome.
-    pub(crate) fn wish(&mut self, change: Change, wisher: Wisher) {
-        self.want(|tag| Input::Wish(tag, change), wisher);
+    /// Requests a change of the topology from the members; `callback` is called with the outcome.
+    pub(crate) fn change_request(&mut self, change: Change, callback: Callback) {
+        self.want(|tag| Input::ChangeRequest(tag, change), callback);
     }
 
-    /// As [`Runtime::wish`], even if acknowledged writes are lost by the change.
-    pub(crate) fn wish_with_loss(&mut self, change: Change, wisher: Wisher) {
-        self.want(|tag| Input::WishWithLoss(tag, change), wisher);
+    /// As [`Runtime::change_request`], even if acknowledged writes are lost by the change.
+    pub(crate) fn request_with_loss(&mut self, change: Change, callback: Callback) {
+        self.want(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
     }
 
-    fn want(&mut self, input: impl FnOnce(Tag) -> Input<'static>, wisher: Wisher) {
+    fn want(&mut self, input: impl FnOnce(Tag) -> Input<'static>, callback: Callback) {
         self.with_control(|control, desk| {
             let tag = Tag(control.next_tag);
             control.next_tag += 1;
-            control.wishers.insert(tag, wisher);
+            control.wishers.insert(tag, callback);
             control.tell_member(desk, input(tag));
         });
     }

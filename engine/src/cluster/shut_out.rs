@@ -91,7 +91,7 @@ impl Control {
         for key in keys {
             let tag = Tag(self.next_tag);
             self.next_tag += 1;
-            self.tell_member(desk, Input::Wish(tag, Change::Revoke(key.0)));
+            self.tell_member(desk, Input::ChangeRequest(tag, Change::Revoke(key.0)));
         }
     }
 }

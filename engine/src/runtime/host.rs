@@ -28,7 +28,7 @@ use crate::patience;
 
 /// How the thread wants the core to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wish {
+enum RunMode {
     Rest,
     Turn,
     /// As many turns as it needs.
@@ -37,7 +37,7 @@ enum Wish {
 
 /// State shared by a core and the thread of the service that it runs on.
 pub(crate) struct Host {
-    wish: Cell<Wish>,
+    mode: Cell<RunMode>,
     /// How long the core may rest after its last turn.
     rest: Cell<Option<Duration>>,
     has_ended: Cell<bool>,
@@ -52,7 +52,7 @@ pub(crate) struct Host {
 impl Host {
     const fn new() -> Self {
         Self {
-            wish: Cell::new(Wish::Rest),
+            mode: Cell::new(RunMode::Rest),
             rest: Cell::new(None),
             has_ended: Cell::new(false),
             core: RefCell::new(None),
@@ -85,13 +85,13 @@ impl Host {
         let mut by_itself = pin!(by_itself);
         std::future::poll_fn(|context| {
             *self.core.borrow_mut() = Some(context.waker().clone());
-            match self.wish.get() {
-                Wish::Rest => Poll::Pending,
-                Wish::Turn => {
-                    self.wish.set(Wish::Rest);
+            match self.mode.get() {
+                RunMode::Rest => Poll::Pending,
+                RunMode::Turn => {
+                    self.mode.set(RunMode::Rest);
                     Poll::Ready(())
                 }
-                Wish::Free => by_itself.as_mut().poll(context),
+                RunMode::Free => by_itself.as_mut().poll(context),
             }
         })
         .await;
@@ -100,17 +100,17 @@ impl Host {
     /// Gives the core one turn. Returns how long it may rest; `None` when it has ended.
     async fn turn(&self) -> Option<Duration> {
         self.rest.set(None);
-        self.wish.set(Wish::Turn);
+        self.mode.set(RunMode::Turn);
         wake(&self.core);
         self.wait(|| self.rest.get()).await
     }
 
     /// Lets the core run freely while the thread waits.
     async fn run_beside<T>(&self, thread: impl Future<Output = T>) -> T {
-        self.wish.set(Wish::Free);
+        self.mode.set(RunMode::Free);
         wake(&self.core);
         let result = thread.await;
-        self.wish.set(Wish::Rest);
+        self.mode.set(RunMode::Rest);
         result
     }
 

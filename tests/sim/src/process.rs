@@ -303,7 +303,7 @@ impl Process {
         let tag = Tag(version.timestamp.0);
         self.flushes.insert(tag, version);
         self.effects.push(Effect::Flushing(version));
-        self.on_member(now, member::Input::Wish(tag, change));
+        self.on_member(now, member::Input::ChangeRequest(tag, change));
     }
 
     /// Proposes a change of the members; it is refused if acknowledged writes would be lost, unless that is accepted.
@@ -311,8 +311,12 @@ impl Process {
         self.order_count += 1;
         let tag = Tag(u64::MAX - self.order_count);
         self.orders.insert(tag);
-        let wish = if accepts_loss { member::Input::WishWithLoss } else { member::Input::Wish };
-        self.on_member(now, wish(tag, change));
+        let change_request = if accepts_loss {
+            member::Input::ChangeRequestWithLoss
+        } else {
+            member::Input::ChangeRequest
+        };
+        self.on_member(now, change_request(tag, change));
     }
 
     /// Passes an event to the node's membership machine.

@@ -8,14 +8,14 @@
 use std::time::Duration;
 
 use super::proposal::Proposal;
-use super::{ATTEMPT, Agreement, FREEZE, WISH, Wish};
+use super::{ATTEMPT, Agreement, ChangeRequest, FREEZE, WISH};
 use crate::model::Timestamp;
 use crate::time::Instant;
 use crate::topology::{Epoch, Refusal};
 
 /// A wish that everything be removed, which is fulfilled.
 pub(super) struct Clearing {
-    wish: Wish,
+    change_request: ChangeRequest,
     epoch: Epoch,
     cut: Timestamp,
     /// When every clock may have passed the cut.
@@ -24,12 +24,19 @@ pub(super) struct Clearing {
 
 impl Agreement {
     /// Ends the wishes that an attempt has fulfilled: at once, or when all clocks have passed what it removes.
-    pub(super) fn fulfil(&mut self, now: Instant, wishes: Vec<Wish>, cut: Option<Timestamp>) {
+    pub(super) fn fulfil(
+        &mut self,
+        now: Instant,
+        requested: Vec<ChangeRequest>,
+        cut: Option<Timestamp>,
+    ) {
         let epoch = Epoch(self.stamp.epoch);
-        for wish in wishes {
-            match cut.filter(|_| wish.tag.is_some()) {
-                Some(cut) => self.clearings.push(Clearing { wish, epoch, cut, look_at: now }),
-                None => self.end_wish(&wish, Ok(epoch)),
+        for change_request in requested {
+            match cut.filter(|_| change_request.tag.is_some()) {
+                Some(cut) => {
+                    self.clearings.push(Clearing { change_request, epoch, cut, look_at: now })
+                }
+                None => self.end_change_request(&change_request, Ok(epoch)),
             }
         }
         self.end_clearings(now);
@@ -52,11 +59,11 @@ impl Agreement {
             let clear_at = clearing.cut.wall() + drift_max;
             let left = clear_at.saturating_since(self.wall);
             if self.wall > clear_at {
-                self.end_wish(&clearing.wish, Ok(clearing.epoch));
+                self.end_change_request(&clearing.change_request, Ok(clearing.epoch));
             } else if left > WISH + drift_max * 3 {
                 // Some clock is wrong by more than the limit: nobody waits for an hour.
-                let wish = Wish { is_voted_on: true, ..clearing.wish };
-                self.end_wish(&wish, Err(Refusal::ClocksApart));
+                let change_request = ChangeRequest { is_voted_on: true, ..clearing.change_request };
+                self.end_change_request(&change_request, Err(Refusal::ClocksApart));
             } else {
                 let look_at = now + left + Duration::from_millis(1);
                 self.clearings.push(Clearing { look_at, ..clearing });

@@ -32,9 +32,9 @@ pub enum Input {
     /// The answer to [`Output::Survey`].
     Surveyed(Via, Survey),
     /// This node wants a change, and waits for the result.
-    Wish(Tag, Change),
-    /// As [`Input::Wish`], even if acknowledged writes are lost by the change.
-    WishWithLoss(Tag, Change),
+    ChangeRequest(Tag, Change),
+    /// As [`Input::ChangeRequest`], even if acknowledged writes are lost by the change.
+    ChangeRequestWithLoss(Tag, Change),
     /// This node wants a change, and does not wait for the result.
     Want(Change),
     /// The node at this address has a newer topology.

@@ -39,8 +39,8 @@ impl Agreement {
         filled: Vec<(u64, Filled)>,
     ) -> Vec<(u64, Filled)> {
         let mut known = BTreeSet::new();
-        for wish in &self.wishes {
-            if let Change::Fill(filled) = &wish.change {
+        for change_request in &self.requested {
+            if let Change::Fill(filled) = &change_request.change {
                 known.extend(filled.iter().copied());
             }
         }
@@ -52,8 +52,12 @@ impl Agreement {
         }
         let is_idle = self.proposal.is_none();
         let mut left = &news[..];
-        for wish in self.wishes.iter_mut().filter(|wish| is_idle && !wish.is_voted_on) {
-            if let Change::Fill(filled) = &mut wish.change {
+        for change_request in self
+            .requested
+            .iter_mut()
+            .filter(|change_request| is_idle && !change_request.is_voted_on)
+        {
+            if let Change::Fill(filled) = &mut change_request.change {
                 let (more, rest) = left.split_at(left.len().min(FILLED_COUNT_MAX - filled.len()));
                 filled.extend(more);
                 left = rest;
@@ -61,7 +65,7 @@ impl Agreement {
         }
         let has_time = is_idle && self.retry_at.is_none();
         if !left.is_empty() {
-            self.wish(now, (None, false), Change::Fill(left.to_vec()));
+            self.change_request(now, (None, false), Change::Fill(left.to_vec()));
         }
         if has_time || self.retry_at.is_some_and(|at| at > now + self.pause()) {
             self.retry_at = Some(now + self.pause());
@@ -72,7 +76,9 @@ impl Agreement {
     /// Pause before the first wish is proposed when no attempt is under way: it leaves time for
     /// more filled slots, or for the member that was told.
     pub(super) fn pause(&self) -> Duration {
-        let Some(Change::Fill(filled)) = self.wishes.front().map(|wish| &wish.change) else {
+        let Some(Change::Fill(filled)) =
+            self.requested.front().map(|change_request| &change_request.change)
+        else {
             return Duration::ZERO;
         };
         let Some(current) = &self.kept.current else { return GATHER };

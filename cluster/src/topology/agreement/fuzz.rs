@@ -284,7 +284,7 @@ impl Rig {
                 Input::Surveyed(via, Survey { is_empty: source.flag(), latest: 0 })
             }
             7 if source.is_rare(4) => return self.restart(),
-            7 => Input::Wish(Tag(source.number()), change(source)),
+            7 => Input::ChangeRequest(Tag(source.number()), change(source)),
             _ if source.is_rare(3) => Input::CaughtUp,
             _ => Input::Heard(address(source), Epoch(source.number())),
         };

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 
 use super::news::{News, Stamp};
 use super::request::{Answer, Request};
-use super::{ASK, Agreement, LISTEN, LOOK_COUNT, Output, Survey, Via, Wish, first_topology};
+use super::{
+    ASK, Agreement, ChangeRequest, LISTEN, LOOK_COUNT, Output, Survey, Via, first_topology,
+};
 use crate::model::{MemberId, Timestamp};
 use crate::time::Instant;
 use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
@@ -55,8 +57,8 @@ impl Agreement {
     /// Proposes that this node has recovered all that it may have lost.
     pub(super) fn on_caught_up(&mut self, now: Instant) {
         let change = Change::Heal(self.own.member.id, self.own.member.store);
-        if !self.wishes.iter().any(|wish| wish.change == change) {
-            self.wish(now, (None, false), change);
+        if !self.requested.iter().any(|change_request| change_request.change == change) {
+            self.change_request(now, (None, false), change);
         }
     }
 
@@ -65,9 +67,10 @@ impl Agreement {
         let own = self.own.member.id;
         let change = Change::Settled(own, round, floor.0);
         let is_known = self.kept.current.as_ref().is_none_or(|it| it.after(&change) == Ok(None));
-        let is_wish = |it: &Wish| matches!(it.change, Change::Settled(_, its, _) if its == round);
-        if !is_known && !self.wishes.iter().any(is_wish) {
-            self.wish(now, (None, false), change);
+        let is_requested =
+            |it: &ChangeRequest| matches!(it.change, Change::Settled(_, its, _) if its == round);
+        if !is_known && !self.requested.iter().any(is_requested) {
+            self.change_request(now, (None, false), change);
         }
     }
 
@@ -226,8 +229,8 @@ impl Agreement {
             Ok(Some(_)) => {
                 let answer = self.rejected.remove(&id).map_or(Answer::Pending, Answer::Rejected);
                 self.answer(via, answer);
-                if !self.wishes.iter().any(|wish| wish.change == change) {
-                    self.wish(now, (None, false), change);
+                if !self.requested.iter().any(|change_request| change_request.change == change) {
+                    self.change_request(now, (None, false), change);
                 }
             }
         }

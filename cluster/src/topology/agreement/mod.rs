@@ -95,7 +95,7 @@ const WISH: Duration = Duration::from_secs(4);
 /// Pause between two requests to join, or two requests for a newer topology.
 const ASK: Duration = Duration::from_millis(300);
 /// Most changes that wait.
-const WISH_COUNT_MAX: usize = 64;
+const REQUESTED_COUNT_MAX: usize = 64;
 /// Most requests for a promise that wait for a survey.
 const PREPARE_COUNT_MAX: usize = 64;
 
@@ -135,7 +135,7 @@ pub struct Own {
 /// as much again is added at random.
 const FINISH: Duration = Duration::from_secs(2);
 
-struct Wish {
+struct ChangeRequest {
     tag: Option<Tag>,
     change: Change,
     /// True when acknowledged writes may be lost by it: see [`Topology::lost_by`].
@@ -173,7 +173,7 @@ pub struct Agreement {
     proposal: Option<(Proposal, Instant)>,
     /// End of the wait for promises that are not strictly needed.
     press_at: Option<Instant>,
-    wishes: VecDeque<Wish>,
+    requested: VecDeque<ChangeRequest>,
     clearings: Vec<Clearing>,
     /// Time of the next attempt for the first wish.
     retry_at: Option<Instant>,
@@ -239,7 +239,7 @@ impl Agreement {
             wall: WallTime::EPOCH,
             proposal: None,
             press_at: None,
-            wishes: VecDeque::new(),
+            requested: VecDeque::new(),
             clearings: Vec::new(),
             retry_at: None,
             gives_way_until: None,
@@ -304,11 +304,15 @@ impl Agreement {
             Input::Request(via, request) => self.on_request(now, via, request),
             Input::Answer(from, answer) => self.on_answer(now, from, answer),
             Input::Surveyed(via, survey) => self.on_surveyed(now, via, survey),
-            Input::Wish(tag, change) => self.wish(now, (Some(tag), false), change),
-            Input::WishWithLoss(tag, change) => self.wish(now, (Some(tag), true), change),
+            Input::ChangeRequest(tag, change) => {
+                self.change_request(now, (Some(tag), false), change)
+            }
+            Input::ChangeRequestWithLoss(tag, change) => {
+                self.change_request(now, (Some(tag), true), change)
+            }
             Input::Want(change) => {
-                if !self.wishes.iter().any(|wish| wish.change == change) {
-                    self.wish(now, (None, false), change);
+                if !self.requested.iter().any(|change_request| change_request.change == change) {
+                    self.change_request(now, (None, false), change);
                 }
             }
             Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
@@ -597,29 +601,31 @@ impl Agreement {
             self.answer(via, Answer::Told(news));
         }
         self.ask_at = self.must_join().then_some(now + ASK);
-        let wishes = std::mem::take(&mut self.wishes);
+        let requested = std::mem::take(&mut self.requested);
         let has_removed = before.is_some_and(|it| it.cleared() < topology.cleared());
         // A node that joined and has left since must not be admitted again by an old wish: it asks
         // again itself.
-        let may_be_over = |wish: &Wish| {
-            let id = wish.change.newcomer().filter(|_| wish.tag.is_none());
+        let may_be_over = |change_request: &ChangeRequest| {
+            let id = change_request.change.newcomer().filter(|_| change_request.tag.is_none());
             let was_let_in =
                 |steps: &[Step]| steps.iter().any(|(_, change)| change.newcomer() == id);
             id.is_some() && steps.is_none_or(was_let_in)
         };
-        for wish in wishes.into_iter().filter(|wish| !may_be_over(wish)) {
+        for change_request in
+            requested.into_iter().filter(|change_request| !may_be_over(change_request))
+        {
             // Votes for the wish ended with their epoch. Those for a removal may have led to this
             // topology, so that everything was removed, but not as this wish wanted.
-            let is_removal = matches!(wish.change, Change::Clear(..));
-            let is_voted_on = wish.is_voted_on && is_removal && has_removed;
-            let wish = Wish { is_voted_on, ..wish };
-            match wish.after(topology) {
-                Ok(Some(_)) => self.wishes.push_back(wish),
-                Ok(None) => self.end_wish(&wish, Ok(topology.epoch())),
-                Err(refusal) => self.end_wish(&wish, Err(refusal)),
+            let is_removal = matches!(change_request.change, Change::Clear(..));
+            let is_voted_on = change_request.is_voted_on && is_removal && has_removed;
+            let change_request = ChangeRequest { is_voted_on, ..change_request };
+            match change_request.after(topology) {
+                Ok(Some(_)) => self.requested.push_back(change_request),
+                Ok(None) => self.end_change_request(&change_request, Ok(topology.epoch())),
+                Err(refusal) => self.end_change_request(&change_request, Err(refusal)),
             }
         }
-        self.retry_at = (!self.wishes.is_empty()).then(|| now + self.pause());
+        self.retry_at = (!self.requested.is_empty()).then(|| now + self.pause());
         true
     }
 
@@ -675,7 +681,7 @@ impl Agreement {
         if let Some((proposal, _)) = &self.proposal {
             assert_eq!(proposal.base.epoch + 1, self.kept.slot(), "an attempt is about the next");
         }
-        assert!(self.wishes.len() <= WISH_COUNT_MAX);
+        assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
         assert!(self.prepares.len() <= PREPARE_COUNT_MAX);
         assert!(
             self.prepares.is_empty() || self.freeze.is_some(),

@@ -59,7 +59,7 @@ pub(super) struct Proposal {
     /// True when members were silent whose clocks the removal has to cover.
     pub(super) is_pressed: bool,
     /// Number of wishes at the start of the attempt, the one that it is for included.
-    pub(super) wish_count: usize,
+    pub(super) requested_count: usize,
     promises: BTreeMap<NodeId, Promise>,
     accepted: Vec<NodeId>,
     is_accepting: bool,
@@ -84,7 +84,7 @@ impl Proposal {
             begun_at: 0,
             drift_max: Duration::ZERO,
             is_pressed: false,
-            wish_count: 1,
+            requested_count: 1,
             promises: BTreeMap::new(),
             accepted: Vec::new(),
             is_accepting: false,

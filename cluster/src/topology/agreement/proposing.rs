@@ -9,13 +9,14 @@ use super::news::{News, Stamp};
 use super::proposal::{Progress, Proposal};
 use super::request::Request;
 use super::{
-    ATTEMPT, Agreement, Failure, GIVE_WAY, Output, PRESS, Tag, WISH, WISH_COUNT_MAX, Wish,
+    ATTEMPT, Agreement, ChangeRequest, Failure, GIVE_WAY, Output, PRESS, REQUESTED_COUNT_MAX, Tag,
+    WISH,
 };
 use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
 
-impl Wish {
+impl ChangeRequest {
     /// The change to propose for the wish, and the topology after it. A removal always goes above the
     /// last one, since it also has to remove the writes after that.
     pub(super) fn after(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
@@ -35,20 +36,20 @@ impl Wish {
 }
 
 impl Agreement {
-    pub(super) fn wish(
+    pub(super) fn change_request(
         &mut self,
         now: Instant,
         (tag, accepts_loss): (Option<Tag>, bool),
         change: Change,
     ) {
-        if self.wishes.len() >= WISH_COUNT_MAX {
+        if self.requested.len() >= REQUESTED_COUNT_MAX {
             if let Some(tag) = tag {
                 let refused = Failure::Refused(Refusal::Busy);
                 self.outputs.push_back(Output::Done(tag, Err(refused)));
             }
             return;
         }
-        self.wishes.push_back(Wish {
+        self.requested.push_back(ChangeRequest {
             tag,
             change,
             accepts_loss,
@@ -68,14 +69,14 @@ impl Agreement {
         }
         let base = self.kept.current.clone().filter(|base| self.is_member(base));
         let Some(base) = base else { return self.wait_for_membership(now) };
-        let is_wished = !self.wishes.is_empty();
-        let next = match self.wishes.front().map(|wish| wish.after(&base)) {
+        let is_wished = !self.requested.is_empty();
+        let next = match self.requested.front().map(|change_request| change_request.after(&base)) {
             Some(Ok(Some(next))) => next,
             Some(Ok(None)) | Some(Err(_)) => {
-                let wish = self.wishes.pop_front().expect("there is a first");
-                let result = wish.after(&base).map(|_| base.epoch());
-                self.end_wish(&wish, result);
-                self.retry_at = (!self.wishes.is_empty()).then_some(now);
+                let change_request = self.requested.pop_front().expect("there is a first");
+                let result = change_request.after(&base).map(|_| base.epoch());
+                self.end_change_request(&change_request, result);
+                self.retry_at = (!self.requested.is_empty()).then_some(now);
                 return;
             }
             None if self.has_accepted() && base.epoch < EPOCH_MAX => {
@@ -87,8 +88,8 @@ impl Agreement {
         let above = self.ballot_min.max(self.kept.vote.promised.timestamp).max(wall);
         if above >= Ballot::TIMESTAMP_MAX {
             // Some node has used up all timestamps, so nothing can be decided any more.
-            for wish in std::mem::take(&mut self.wishes) {
-                self.end_wish(&wish, Err(Refusal::NoMajority));
+            for change_request in std::mem::take(&mut self.requested) {
+                self.end_change_request(&change_request, Err(Refusal::NoMajority));
             }
             return;
         }
@@ -97,7 +98,7 @@ impl Agreement {
         let mut proposal = Proposal::new((base, self.stamp), next, ballot);
         proposal.is_own = is_wished;
         (proposal.begun_at, proposal.drift_max) = (wall, self.own.drift_max);
-        proposal.wish_count = self.wishes.len();
+        proposal.requested_count = self.requested.len();
         proposal.is_barrier |= self.must_freeze;
         self.press_at = proposal.can_be_pressed().then_some(now + PRESS);
         self.proposal = Some((proposal, now + ATTEMPT));
@@ -115,11 +116,11 @@ impl Agreement {
 
     /// Lets the wishes of a node that is no member wait until it is one, or until their time is up.
     fn wait_for_membership(&mut self, now: Instant) {
-        while self.wishes.front().is_some_and(|wish| wish.until <= now) {
-            let wish = self.wishes.pop_front().expect("it was just looked at");
-            self.end_wish(&wish, Err(Refusal::NoMajority));
+        while self.requested.front().is_some_and(|change_request| change_request.until <= now) {
+            let change_request = self.requested.pop_front().expect("it was just looked at");
+            self.end_change_request(&change_request, Err(Refusal::NoMajority));
         }
-        self.retry_at = self.wishes.front().map(|wish| wish.until);
+        self.retry_at = self.requested.front().map(|change_request| change_request.until);
     }
 
     /// Stops waiting for promises that are not strictly needed.
@@ -136,8 +137,8 @@ impl Agreement {
     /// Notes that votes for the first wish are requested, if the attempt is for it.
     fn note_vote(&mut self) {
         let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
-        if let Some(wish) = self.wishes.front_mut().filter(|_| is_own) {
-            wish.is_voted_on = true;
+        if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
+            change_request.is_voted_on = true;
         }
     }
 
@@ -204,17 +205,17 @@ impl Agreement {
     /// Removes the wishes that an attempt has fulfilled. A removal of everything fulfils all such
     /// wishes that came before members were asked to stop writes: many clients that ask at once
     /// cost one epoch, not one each.
-    fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<Wish> {
+    fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
         if !proposal.is_own {
             return Vec::new();
         }
-        let same_count = if proposal.change.removes() { proposal.wish_count } else { 1 };
+        let same_count = if proposal.change.removes() { proposal.requested_count } else { 1 };
         let (mut fulfilled, mut left) = (Vec::new(), VecDeque::new());
-        for (index, wish) in std::mem::take(&mut self.wishes).into_iter().enumerate() {
-            let is_same = index == 0 || (index < same_count && wish.change.removes());
-            if is_same { fulfilled.push(wish) } else { left.push_back(wish) }
+        for (index, change_request) in std::mem::take(&mut self.requested).into_iter().enumerate() {
+            let is_same = index == 0 || (index < same_count && change_request.change.removes());
+            if is_same { fulfilled.push(change_request) } else { left.push_back(change_request) }
         }
-        self.wishes = left;
+        self.requested = left;
         fulfilled
     }
 
@@ -250,24 +251,30 @@ impl Agreement {
     /// Ends the attempt. The wish is tried again until its time is up.
     pub(super) fn give_up(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
-        let is_late = self.wishes.front().is_some_and(|wish| wish.until <= now);
-        if is_late && let Some(wish) = self.wishes.pop_front() {
-            self.end_wish(&wish, Err(refusal));
+        let is_late =
+            self.requested.front().is_some_and(|change_request| change_request.until <= now);
+        if is_late && let Some(change_request) = self.requested.pop_front() {
+            self.end_change_request(&change_request, Err(refusal));
         }
         let pause = Duration::from_millis(self.rng.u64(20..200));
-        let has_more = !self.wishes.is_empty() || self.has_accepted();
+        let has_more = !self.requested.is_empty() || self.has_accepted();
         self.retry_at = has_more.then_some(now + pause);
     }
 
-    pub(super) fn end_wish(&mut self, wish: &Wish, result: Result<Epoch, Refusal>) {
-        if let (Change::Join(member), Err(refusal)) = (&wish.change, result) {
-            while self.rejected.len() >= WISH_COUNT_MAX {
+    pub(super) fn end_change_request(
+        &mut self,
+        change_request: &ChangeRequest,
+        result: Result<Epoch, Refusal>,
+    ) {
+        if let (Change::Join(member), Err(refusal)) = (&change_request.change, result) {
+            while self.rejected.len() >= REQUESTED_COUNT_MAX {
                 self.rejected.pop_first();
             }
             self.rejected.insert(member.id(), refusal);
         }
-        if let Some(tag) = wish.tag {
-            let failure = if wish.is_voted_on { Failure::Unknown } else { Failure::Refused };
+        if let Some(tag) = change_request.tag {
+            let failure =
+                if change_request.is_voted_on { Failure::Unknown } else { Failure::Refused };
             self.outputs.push_back(Output::Done(tag, result.map_err(failure)));
         }
     }

@@ -1,7 +1,7 @@
 mod filling;
 mod net;
+mod requested;
 mod told;
-mod wishes;
 
 use self::net::{Net, Packet};
 use super::*;
@@ -23,7 +23,7 @@ fn next(agreement: &mut Agreement, now: &mut Instant) -> Vec<Output> {
 fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
     let change = change.clone();
     let (tag, until) = (None, Instant::ZERO);
-    Wish { tag, change, accepts_loss: false, until, is_voted_on: false }.after(base)
+    ChangeRequest { tag, change, accepts_loss: false, until, is_voted_on: false }.after(base)
 }
 
 /// A request for a promise about the epoch after `base`.
@@ -405,7 +405,7 @@ fn a_ballot_that_leaves_no_room_above_it_is_no_message() {
     outputs(&mut agreement);
     let (wall, refused) = (WallTime::EPOCH, Answer::Refused(room));
     agreement.handle(Instant::ZERO, wall, Input::Answer(member(2).address, refused));
-    agreement.handle(Instant::ZERO, wall, Input::Wish(Tag(1), Change::Clear(1, 1)));
+    agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     assert_eq!(outputs(&mut agreement), [done]);
 }
@@ -449,7 +449,7 @@ fn who_lacks_what_holds_again_and_again_is_told_once() {
     let mut net = Net::of(3);
     let second = member(2).address;
     let base = net.node(1).current().unwrap().clone();
-    net.handle(1, Input::Wish(Tag(1), Change::Replicas(2, 0)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
     net.packets.clear();
     for _ in 0..3 {
         net.handle(1, Input::Answer(second, Answer::Lacks(Stamp::NONE)));
@@ -505,7 +505,7 @@ fn who_has_left_is_not_let_in_by_what_was_wanted_before() {
 
 /// The wishes of an agreement, in order.
 fn wanted(agreement: &Agreement) -> Vec<&Change> {
-    agreement.wishes.iter().map(|wish| &wish.change).collect()
+    agreement.requested.iter().map(|change_request| &change_request.change).collect()
 }
 
 /// A core repeats its reports until the other members know them.
@@ -522,7 +522,7 @@ fn what_a_node_says_of_its_copies_is_wanted_once() {
     assert!(!net.node(2).must_join());
     let round = net.node(2).current().unwrap().collection.round;
     net.cut.push(second);
-    for _ in 0..WISH_COUNT_MAX {
+    for _ in 0..REQUESTED_COUNT_MAX {
         net.handle(2, Input::CaughtUp);
         net.handle(2, Input::Settled(round, Timestamp(5)));
         net.handle(2, Input::Settled(round + 1, Timestamp(6)));
@@ -637,7 +637,7 @@ fn who_holds_keys_is_told_whether_it_was_a_member_and_who_is_let_in_is_wanted_on
         agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(Via(1), join));
         let is_answer = |it: &Output| matches!(it, Output::Answer(..));
         let answer = outputs(&mut agreement).into_iter().find(is_answer);
-        (answer, agreement.wishes.len())
+        (answer, agreement.requested.len())
     };
     let rejected = |refusal| Some(Output::Answer(Via(1), Answer::Rejected(refusal)));
     assert_eq!(ask(0, false), (rejected(Refusal::HoldsOwnData), 0));

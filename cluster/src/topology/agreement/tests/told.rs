@@ -5,8 +5,8 @@ use super::*;
 /// A member that wants a removal, and has asked for promises; with its topology and ballot.
 fn proposer(wall: WallTime) -> (Agreement, Topology, Ballot) {
     let (mut agreement, base) = second_of_two();
-    let wish = Input::Wish(Tag(1), Change::Clear(1 << 40, 1));
-    agreement.handle(Instant::ZERO, wall, wish);
+    let change_request = Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1));
+    agreement.handle(Instant::ZERO, wall, change_request);
     let asked = outputs(&mut agreement);
     let [Output::Ask(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
         panic!("{asked:?}");
@@ -97,12 +97,12 @@ fn what_came_of_a_removal_is_unknown_when_another_was_decided_in_its_place() {
 #[test]
 fn a_wish_that_nobody_voted_on_is_refused_also_after_everything_was_removed() {
     let (mut agreement, base) = second_of_two();
-    let wish = Input::Wish(Tag(1), Change::Replicas(1, 0));
-    agreement.handle(Instant::ZERO, WallTime::EPOCH, wish);
+    let change_request = Input::ChangeRequest(Tag(1), Change::Replicas(1, 0));
+    agreement.handle(Instant::ZERO, WallTime::EPOCH, change_request);
     outputs(&mut agreement);
     let (_, cleared) = after(&base, &REMOVAL).unwrap().unwrap();
     answer(&mut agreement, 1, Answer::Told(News::Whole(Box::new(cleared))));
-    assert!(!agreement.wishes[0].is_voted_on);
+    assert!(!agreement.requested[0].is_voted_on);
 }
 
 /// The changes that led to this topology are not known here.
@@ -145,7 +145,7 @@ fn who_was_not_let_in_in_time_is_told_why_once() {
         agreement.handle(now, WallTime::EPOCH, Input::Request(Via(1), join(3)));
         let is_answer = |it: &Output| matches!(it, Output::Answer(..));
         answers.extend(outputs(&mut agreement).into_iter().filter(is_answer));
-        while answers.len() == 1 && !agreement.wishes.is_empty() {
+        while answers.len() == 1 && !agreement.requested.is_empty() {
             next(&mut agreement, &mut now);
         }
     }

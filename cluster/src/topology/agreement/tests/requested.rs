@@ -13,7 +13,7 @@ fn is_accept(sent: &Sent) -> bool {
 fn a_wish_that_was_voted_on_is_unknown_and_not_refused() {
     let mut net = Net::of(3);
     let (first, tag) = (member(1).address, Tag(1));
-    net.handle(1, Input::Wish(tag, Change::Clear(77, 1)));
+    net.handle(1, Input::ChangeRequest(tag, Change::Clear(77, 1)));
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
     net.cut.push(first);
     net.run(Duration::from_secs(10));
@@ -31,7 +31,7 @@ fn a_wish_that_nobody_was_asked_to_vote_on_is_refused() {
     let mut net = Net::of(3);
     let (first, tag) = (member(1).address, Tag(1));
     net.cut.push(first);
-    net.handle(1, Input::Wish(tag, Change::Clear(77, 1)));
+    net.handle(1, Input::ChangeRequest(tag, Change::Clear(77, 1)));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done, [(tag, Err(Failure::Refused(Refusal::NoMajority)))]);
     net.cut.clear();
@@ -45,12 +45,12 @@ fn a_wish_that_nobody_was_asked_to_vote_on_is_refused() {
 fn many_who_want_everything_removed_are_served_at_once() {
     let mut net = Net::of(3);
     for number in 1..=20 {
-        net.handle(1, Input::Wish(Tag(number), Change::Clear(number, 1)));
+        net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
     }
     // When the first attempt began, there was only one wish. Votes for the others are under way:
     let is_second = |sent: &Sent| matches!(&sent.packet, Packet::Request(_, Request::Accept { base, .. }) if base.epoch == 4);
     net.deliver_until(is_second);
-    net.handle(1, Input::Wish(Tag(21), Change::Clear(21, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(21), Change::Clear(21, 1)));
     net.run(Duration::from_secs(10));
     let epochs: Vec<u64> = net.done.iter().map(|(_, done)| done.unwrap().0).collect();
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
@@ -70,7 +70,7 @@ fn a_removal_is_over_when_no_clock_gives_versions_that_it_removes() {
         let mut net = Net::of(3);
         net.cut.extend(is_third_silent.then_some(member(3).address));
         let begun = net.now;
-        net.handle(1, Input::Wish(Tag(1), Change::Clear(77, 1)));
+        net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
         while net.done.is_empty() {
             net.run(Duration::from_millis(10));
         }
@@ -87,7 +87,7 @@ fn nobody_waits_for_a_clock_that_is_wrong_by_an_hour() {
     let mut net = Net::of(3);
     net.cut.push(member(3).address);
     net.latest = Timestamp::from_wall(net.wall() + Duration::from_secs(3_600)).0;
-    net.handle(1, Input::Wish(Tag(1), Change::Clear(77, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
     net.run(Duration::from_secs(1));
     assert_eq!(net.done, [(Tag(1), Err(Failure::Unknown(Refusal::ClocksApart)))]);
 }
@@ -109,11 +109,11 @@ fn what_a_node_wants_by_itself_is_wanted_once() {
 fn a_vote_ends_with_the_epoch_it_was_about() {
     let mut net = Net::of(3);
     let (first, second) = (member(1).address, member(2).address);
-    net.handle(1, Input::Wish(Tag(1), Change::Clear(1 << 40, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1)));
     // Only the proposer votes, and no other member hears of it.
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
     net.cut.push(first);
-    net.handle(2, Input::Wish(Tag(2), Change::Replicas(2, 0)));
+    net.handle(2, Input::ChangeRequest(Tag(2), Change::Replicas(2, 0)));
     net.run(Duration::from_secs(2));
     assert_eq!(net.done, [(Tag(2), Ok(Epoch(4)))]);
     let chosen = net.node(2).current().unwrap().clone();
@@ -132,7 +132,7 @@ fn a_vote_ends_with_the_epoch_it_was_about() {
 fn a_wish_of_a_node_that_is_no_member_is_refused_in_time() {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
     let wall = WallTime::from_millis(1_000_000);
-    agreement.handle(Instant::ZERO, wall, Input::Wish(Tag(1), Change::Clear(77, 1)));
+    agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     let (mut now, mut done_at) = (Instant::ZERO, Vec::new());
     while now < Instant::ZERO + Duration::from_secs(10) {
@@ -157,7 +157,7 @@ fn another_s_attempt_is_let_alone_until_it_is_known_what_came_of_it() {
         let mut now = Instant::ZERO;
         agreement.handle(now, wall, Input::Request(Via(2), prepare(&base, EARLY)));
         agreement.handle(now, wall, Input::Surveyed(Via(2), Survey { is_empty: true, latest: 0 }));
-        agreement.handle(now, wall, Input::Wish(Tag(1), Change::Replicas(1, 0)));
+        agreement.handle(now, wall, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
         assert!(!is_begun(&mut agreement));
         if is_told {
             let (_, next) = after(&base, &REMOVAL).unwrap().unwrap();
@@ -179,7 +179,7 @@ fn another_s_attempt_is_let_alone_until_it_is_known_what_came_of_it() {
 #[test]
 fn leaving_voter_stays_until_the_other_knows() {
     let mut net = Net::of(2);
-    net.handle(2, Input::Wish(Tag(1), Change::Leave(member(2).id, true)));
+    net.handle(2, Input::ChangeRequest(Tag(1), Change::Leave(member(2).id, true)));
     net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Tell(_))));
     net.cut.push(member(1).address);
     net.run(Duration::from_secs(10));
