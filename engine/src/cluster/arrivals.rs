@@ -21,7 +21,7 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::{First, read_preamble};
 
-use super::control::{Control, Desk, LISTENER, TURN_COUNT_MAX};
+use super::control::{Control, ControlContext, LISTENER, TURN_COUNT_MAX};
 use super::link::{Link, State};
 use super::links::{Links, close, random};
 use super::peers::rules;
@@ -93,9 +93,9 @@ fn tell_turned_away<K: Copy + Ord>(strangers: &mut Strangers<K, Instant>, now: I
 }
 
 impl Control {
-    pub(super) fn accept(&mut self, desk: &mut Desk<'_>) {
-        let streams = Arc::clone(&desk.links.carrier.streams);
-        let now = desk.now.at;
+    pub(super) fn accept(&mut self, context: &mut ControlContext<'_>) {
+        let streams = Arc::clone(&context.links.carrier.streams);
+        let now = context.now.at;
         for _ in 0..TURN_COUNT_MAX {
             let (socket, address) = match streams.accept() {
                 Ok(Some(accepted)) => accepted,
@@ -105,36 +105,36 @@ impl Control {
                     break;
                 }
             };
-            let token = desk.links.next_token();
-            let origin = desk.links.origin(address);
+            let token = context.links.next_token();
+            let origin = context.links.origin(address);
             let gone = self.arrivals.strangers.admit(now, token, origin);
-            self.arrivals.turn_out(desk.ring, now, gone);
+            self.arrivals.turn_out(context.ring, now, gone);
             let socket = Arc::new(socket);
-            desk.ring.watch(Arc::clone(&socket), Interest::Readable, token);
+            context.ring.watch(Arc::clone(&socket), Interest::Readable, token);
             self.arrivals.waiting.insert(token, Arrival { socket, address });
         }
-        desk.ring.watch(Arc::clone(streams.peer_waiting()), Interest::Readable, LISTENER);
+        context.ring.watch(Arc::clone(streams.peer_waiting()), Interest::Readable, LISTENER);
     }
 
     /// Handles the timers of the peers that have arrived.
-    pub(super) fn look_at_arrivals(&mut self, desk: &mut Desk<'_>) {
-        let now = desk.now.at;
+    pub(super) fn look_at_arrivals(&mut self, context: &mut ControlContext<'_>) {
+        let now = context.now.at;
         let late = self.arrivals.strangers.expire(now);
-        self.arrivals.turn_out(desk.ring, now, late);
+        self.arrivals.turn_out(context.ring, now, late);
         while let Some((_, token)) = self.arrivals.looks.front().copied().filter(|it| it.0 <= now) {
             self.arrivals.looks.pop_front();
-            self.on_arrival(desk, token);
+            self.on_arrival(context, token);
         }
     }
 
     /// Handles data from a peer that has connected.
-    pub(super) fn on_arrival(&mut self, desk: &mut Desk<'_>, token: u32) {
+    pub(super) fn on_arrival(&mut self, context: &mut ControlContext<'_>, token: u32) {
         let Some(arrival) = self.arrivals.waiting.remove(&token) else { return };
         let preamble = match read_preamble(&arrival.socket) {
             First::Preamble(preamble) => preamble,
             First::Incomplete => {
                 self.arrivals.strangers.on_heard(token);
-                self.arrivals.looks.push_back((desk.now.at + LOOK_AGAIN, token));
+                self.arrivals.looks.push_back((context.now.at + LOOK_AGAIN, token));
                 self.arrivals.waiting.insert(token, arrival);
                 return;
             }
@@ -145,35 +145,41 @@ impl Control {
             }
         };
         self.arrivals.strangers.remove(token);
-        let is_encrypted = desk.links.is_encrypted();
+        let is_encrypted = context.links.is_encrypted();
         if let Some(why) = preamble.difference(is_encrypted) {
             let answer = Preamble::new(preamble.target, is_encrypted).encode();
             // The peer may have disconnected already.
             let _ = rustix::io::write(&arrival.socket, &answer);
             self.arrivals.refused_count += 1;
-            if desk.now.at >= self.arrivals.may_tell_at {
-                self.arrivals.may_tell_at = desk.now.at + TELL_EVERY;
+            if context.now.at >= self.arrivals.may_tell_at {
+                self.arrivals.may_tell_at = context.now.at + TELL_EVERY;
                 tracing::warn!(address = %arrival.address, why, "a peer is refused");
             }
             return;
         }
         let Some(socket) = Arc::into_inner(arrival.socket) else { return };
-        let layout = desk.node.layout;
+        let layout = context.node.layout;
         let core = match preamble.target {
-            CONTROL => desk.core,
+            CONTROL => context.core,
             shard if shard < layout.shard_count => layout.core_of_shard(shard),
             _ => {
                 self.arrivals.refused_count += 1;
                 return;
             }
         };
-        if core == desk.core {
-            let now = desk.now.at;
-            return desk.links.adopt(desk.ring, socket, arrival.address, preamble.target, now);
+        if core == context.core {
+            let now = context.now.at;
+            return context.links.adopt(
+                context.ring,
+                socket,
+                arrival.address,
+                preamble.target,
+                now,
+            );
         }
         let message = Message::AdoptPeer(socket, arrival.address, preamble.target);
         // A full mailbox drops the message: the peer dials again.
-        let _ = desk.node.ports[core].try_post(message);
+        let _ = context.node.ports[core].try_post(message);
     }
 }
 

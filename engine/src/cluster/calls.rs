@@ -21,7 +21,7 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_storage::KeyRange;
 
 use super::backup;
-use super::control::{CONTROL_CORE, Control, Desk};
+use super::control::{CONTROL_CORE, Control, ControlContext};
 use super::link::Target;
 use crate::handle::Handle;
 use crate::node::Node;
@@ -90,17 +90,17 @@ impl Handle {
         let address = member.address;
         let (sender, receiver) = oneshot::async_channel();
         let start = move |runtime: &mut Runtime| {
-            runtime.with_control(|control, desk| {
+            runtime.with_control(|control, context| {
                 if control.calls.waiting.len() >= CALL_COUNT_MAX {
                     return;
                 }
                 control.calls.next += 1;
                 let id = control.calls.next;
                 let target = Target { node: Some(node), address, shard: CONTROL };
-                let link = desk.links.dial(target);
-                let until = desk.now.at + PATIENCE;
+                let link = context.links.dial(target);
+                let until = context.now.at + PATIENCE;
                 control.calls.waiting.insert(id, Waiting { until, caller: sender, link });
-                desk.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
+                context.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
             });
         };
         self.on_core(CONTROL_CORE, start).await?;
@@ -147,7 +147,7 @@ impl Control {
     /// Handles a call of another node, or an answer.
     pub(super) fn take_call_frame(
         &mut self,
-        desk: &mut Desk<'_>,
+        context: &mut ControlContext<'_>,
         link: LinkId,
         bytes: &[u8],
     ) -> Result<(), &'static str> {
@@ -165,24 +165,24 @@ impl Control {
             return Ok(());
         }
         let (id, call) = Call::decode(bytes)?;
-        let refusal = if desk.links.node_of(link).is_none() {
+        let refusal = if context.links.node_of(link).is_none() {
             Some("the node that calls is not a member here")
         } else {
             (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls are under way")
         };
         if let Some(why) = refusal {
             let answer = CallAnswer::Failed(why.to_owned());
-            desk.links.push(link, Kind::Command, body::tagged(body::ANSWER, &answer.encode(id)));
+            context.links.push(link, Kind::Command, body::tagged(body::ANSWER, &answer.encode(id)));
             return Ok(());
         }
         self.calls.served_count += 1;
-        let handle = Handle::of_command(desk.node);
-        desk.tasks.spawn_quietly(Urgency::Background, async move {
+        let handle = Handle::of_command(context.node);
+        context.tasks.spawn_quietly(Urgency::Background, async move {
             let answer = serve(&handle, call).await;
             let reply = move |runtime: &mut Runtime| {
-                runtime.with_control(|control, desk| {
+                runtime.with_control(|control, context| {
                     control.calls.served_count -= 1;
-                    desk.links.push(
+                    context.links.push(
                         link,
                         Kind::Command,
                         body::tagged(body::ANSWER, &answer.encode(id)),

@@ -142,7 +142,7 @@ impl Control {
 }
 
 /// The parts of the core that the control uses.
-pub(super) struct Desk<'a> {
+pub(super) struct ControlContext<'a> {
     pub(super) now: Now,
     pub(super) core: usize,
     pub(super) links: &'a mut Links,
@@ -153,30 +153,30 @@ pub(super) struct Desk<'a> {
 
 impl Control {
     /// Handles sockets and timers.
-    pub(super) fn turn(&mut self, desk: &mut Desk<'_>, ready: &[u32]) {
+    pub(super) fn turn(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
         self.is_new = false;
         for token in ready {
             match *token {
-                LISTENER => self.accept(desk),
-                DATAGRAMS => self.receive(desk),
-                token => self.on_arrival(desk, token),
+                LISTENER => self.accept(context),
+                DATAGRAMS => self.receive(context),
+                token => self.on_arrival(context, token),
             }
         }
-        self.look_at_arrivals(desk);
-        self.look_at_keeper(desk);
-        if self.member.poll_timeout().is_some_and(|at| at <= desk.now.at) {
-            self.tell_member(desk, Input::Timeout);
+        self.look_at_arrivals(context);
+        self.look_at_keeper(context);
+        if self.member.poll_timeout().is_some_and(|at| at <= context.now.at) {
+            self.tell_member(context, Input::Timeout);
         }
-        self.seeds.turn(desk.now.at, desk.node, self.member.needs_seeds());
-        self.propose_shut_out(desk);
-        self.end_unproven(desk);
-        self.expire_calls(desk.now.at);
+        self.seeds.turn(context.now.at, context.node, self.member.needs_seeds());
+        self.propose_shut_out(context);
+        self.end_unproven(context);
+        self.expire_calls(context.now.at);
     }
 
     /// Sends the latest state to the cores that do not have it yet.
-    fn tell_cores(&mut self, desk: &Desk<'_>) {
+    fn tell_cores(&mut self, context: &ControlContext<'_>) {
         let Some(cluster_state) = &self.cluster_state else { return };
-        let node = desk.node;
+        let node = context.node;
         self.stale_cores.retain(|core| {
             let message = Message::ClusterState(cluster_state.clone());
             let is_full = |error| matches!(error, TrySendError::Full(_));
@@ -185,9 +185,9 @@ impl Control {
     }
 
     /// Passes an event to the node's membership.
-    pub(super) fn tell_member(&mut self, desk: &mut Desk<'_>, input: Input<'_>) {
-        self.member.handle(desk.now, input);
-        self.drain(desk);
+    pub(super) fn tell_member(&mut self, context: &mut ControlContext<'_>, input: Input<'_>) {
+        self.member.handle(context.now, input);
+        self.drain(context);
     }
 
     /// Tells that a member answers, or does not. Others are told when they join.
@@ -206,63 +206,63 @@ impl Control {
     }
 
     /// Checks whether the membership's state is on disk.
-    fn look_at_keeper(&mut self, desk: &mut Desk<'_>) {
+    fn look_at_keeper(&mut self, context: &mut ControlContext<'_>) {
         if self.keeper.take_done() {
-            self.tell_member(desk, Input::Kept);
+            self.tell_member(context, Input::Kept);
         }
     }
 
     /// Handles the result of resolving a seed's host name.
     fn on_resolved(
         &mut self,
-        desk: &mut Desk<'_>,
+        context: &mut ControlContext<'_>,
         index: usize,
         found: Result<Vec<SocketAddr>, String>,
     ) {
         if let Some(addresses) = self.seeds.resolved(index, found) {
-            self.tell_member(desk, Input::Seeds(addresses));
+            self.tell_member(context, Input::Seeds(addresses));
         }
     }
 
     /// Carries out the outputs of the membership.
-    fn drain(&mut self, desk: &mut Desk<'_>) {
+    fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
-                Output::Keep(bytes) => self.keeper.keep(desk.node, bytes),
+                Output::Keep(bytes) => self.keeper.keep(context.node, bytes),
                 Output::Datagram { to, bytes } => {
-                    let sealed = self.seal.seal(&self.local, desk.now.wall, &bytes);
+                    let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
                 }
                 Output::Exchange { to, bytes } => {
-                    let link = desk.links.dial(Target::anybody_at(to));
-                    desk.links.push(link, Kind::Exchange, bytes);
+                    let link = context.links.dial(Target::anybody_at(to));
+                    context.links.push(link, Kind::Exchange, bytes);
                 }
                 Output::Ask(to, request) => {
-                    let link = desk.links.dial(Target::anybody_at(to));
+                    let link = context.links.dial(Target::anybody_at(to));
                     let request = body::tagged(body::ASK, &request.encode());
-                    desk.links.push(link, Kind::Agreement, request);
+                    context.links.push(link, Kind::Agreement, request);
                 }
                 Output::Answer(via, answer) => {
                     let Some(link) = self.vias.remove(&via) else { continue };
                     let answer = body::tagged(body::ANSWER, &answer.encode());
-                    desk.links.push(link, Kind::Agreement, answer);
+                    context.links.push(link, Kind::Agreement, answer);
                 }
-                Output::Survey(via) => super::calls::survey(desk.node, desk.core, via),
-                Output::State(state) => self.on_state(desk.node, state),
+                Output::Survey(via) => super::calls::survey(context.node, context.core, via),
+                Output::State(state) => self.on_state(context.node, state),
                 Output::Done(tag, result) => {
                     if let Some(callback) = self.wishers.remove(&tag) {
                         callback(result);
                     }
                 }
-                Output::Installed(topology) => self.on_installed(desk, topology),
+                Output::Installed(topology) => self.on_installed(context, topology),
                 Output::Lost => tracing::warn!(
                     "this node has another store than the cluster knows: it fetches what it may lack \
                      from the others, and is counted for reads and votes again key by key"
                 ),
                 Output::Changed(member) => {
-                    self.tell_change(desk.node, &member);
+                    self.tell_change(context.node, &member);
                     if self.member.needs_seeds() {
-                        self.seeds.seek(desk.now.at);
+                        self.seeds.seek(context.now.at);
                     }
                 }
                 Output::Forgotten(member) => {
@@ -273,7 +273,7 @@ impl Control {
                 }
                 Output::Left => {
                     tracing::info!("this node has left the cluster: others have what it kept");
-                    desk.node.stop_for_leaving();
+                    context.node.stop_for_leaving();
                 }
                 Output::Conflict(address) => {
                     tracing::error!(
@@ -281,7 +281,7 @@ impl Control {
                         "another process with this node's identity is running there: stopping. Two \
                          nodes must not use copies of one data directory"
                     );
-                    desk.node.stop_for_conflict();
+                    context.node.stop_for_conflict();
                 }
             }
         }
@@ -302,27 +302,32 @@ impl Control {
         self.stale_cores = (0..node.ports.len()).collect();
     }
 
-    fn on_installed(&mut self, desk: &Desk<'_>, topology: Arc<Topology>) {
+    fn on_installed(&mut self, context: &ControlContext<'_>, topology: Arc<Topology>) {
         for text in news(self.installed.as_deref(), &topology) {
-            desk.node.events.note(text);
+            context.node.events.note(text);
         }
         tracing::debug!(epoch = topology.epoch, "topology");
         let moving = topology.moving_count();
         let before = self.moving_since.filter(|(_, count)| moving <= *count);
         match (self.moving_since, before, moving) {
-            (Some(moved), _, 0) => self.tell_move(desk, moved, false),
-            (None, _, 1..) => self.tell_move(desk, (desk.now.at, moving), true),
+            (Some(moved), _, 0) => self.tell_move(context, moved, false),
+            (None, _, 1..) => self.tell_move(context, (context.now.at, moving), true),
             _ => {}
         }
-        self.moving_since = (moving > 0).then_some(before.unwrap_or((desk.now.at, moving)));
+        self.moving_since = (moving > 0).then_some(before.unwrap_or((context.now.at, moving)));
         self.installed = Some(topology);
     }
 
     /// Tells that slots begin to move, or have moved, and then how much this node has fetched meanwhile.
-    fn tell_move(&self, desk: &Desk<'_>, (since, count): (Instant, u16), is_begun: bool) {
-        let took = desk.now.at.saturating_since(since);
-        let (handle, before) = (Handle::of_command(desk.node), Arc::clone(&self.fetched_before));
-        desk.tasks.spawn_quietly(Urgency::Background, async move {
+    fn tell_move(
+        &self,
+        context: &ControlContext<'_>,
+        (since, count): (Instant, u16),
+        is_begun: bool,
+    ) {
+        let took = context.now.at.saturating_since(since);
+        let (handle, before) = (Handle::of_command(context.node), Arc::clone(&self.fetched_before));
+        context.tasks.spawn_quietly(Urgency::Background, async move {
             // Fails only when a core has stopped.
             let Ok(status) = Status::collect(&handle).await else { return };
             let fetched = status.figures.comparisons.record_bytes;
@@ -340,58 +345,58 @@ impl Control {
         });
     }
 
-    fn receive(&mut self, desk: &mut Desk<'_>) {
+    fn receive(&mut self, context: &mut ControlContext<'_>) {
         let mut buffer = [0; 2_048];
         for _ in 0..TURN_COUNT_MAX {
             let Some((len, from)) = self.datagrams.receive(&mut buffer) else { break };
             let local = Arc::clone(&self.local);
-            let arrival = Arrival { wall: desk.now.wall, from };
+            let arrival = Arrival { wall: context.now.wall, from };
             let Ok((sender, bytes)) = self.seal.open(&local, arrival, &buffer[..len]) else {
                 continue;
             };
-            if matches!(sender, Sender::Proven(id) if desk.links.is_revoked(id)) {
+            if matches!(sender, Sender::Proven(id) if context.links.is_revoked(id)) {
                 continue;
             }
-            self.tell_member(desk, Input::Datagram { from, sender, bytes });
+            self.tell_member(context, Input::Datagram { from, sender, bytes });
         }
         let descriptor = Arc::clone(self.datagrams.descriptor());
-        desk.ring.watch(descriptor, Interest::Readable, DATAGRAMS);
+        context.ring.watch(descriptor, Interest::Readable, DATAGRAMS);
     }
 
     /// Handles a frame about membership or topology.
     pub(super) fn take_frame(
         &mut self,
-        desk: &mut Desk<'_>,
+        context: &mut ControlContext<'_>,
         link: LinkId,
         kind: Kind,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let peer = desk.links.get(link).and_then(|link| link.peer);
+        let peer = context.links.get(link).and_then(|link| link.peer);
         let peer = peer.ok_or("it has not said who it is")?;
         let is_proven = self.local.security.is_signing();
         let sender = if is_proven { Sender::Proven(peer) } else { Sender::Unproven };
-        self.tell_member(desk, Input::HeardByLink(peer));
+        self.tell_member(context, Input::HeardByLink(peer));
         if kind == Kind::Exchange {
-            self.tell_member(desk, Input::Exchange { sender, bytes: body });
+            self.tell_member(context, Input::Exchange { sender, bytes: body });
             return Ok(());
         }
         if kind == Kind::Command {
-            return self.take_call_frame(desk, link, body);
+            return self.take_call_frame(context, link, body);
         }
         let malformed = "what it says of the topology cannot be read";
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
         if *tag == body::ANSWER {
-            let Some(target) = desk.links.get(link).and_then(|link| link.target) else {
+            let Some(target) = context.links.get(link).and_then(|link| link.target) else {
                 return Err("it answers what it was not asked");
             };
             let answer = Answer::decode(bytes).map_err(|_| malformed)?;
-            self.tell_member(desk, Input::Answer(target.address, sender, answer));
+            self.tell_member(context, Input::Answer(target.address, sender, answer));
         } else {
             let request = Request::decode(bytes).map_err(|_| malformed)?;
             let via = Via(self.next_via);
             self.next_via += 1;
             self.vias.insert(via, link);
-            self.tell_member(desk, Input::Request(via, sender, request));
+            self.tell_member(context, Input::Request(via, sender, request));
         }
         Ok(())
     }
@@ -401,26 +406,26 @@ impl Runtime {
     /// Runs `work` with the control, on the control core.
     pub(super) fn with_control<T>(
         &mut self,
-        work: impl FnOnce(&mut Control, &mut Desk<'_>) -> T,
+        work: impl FnOnce(&mut Control, &mut ControlContext<'_>) -> T,
     ) -> Option<T> {
         let now = self.state.time();
         let Self { state, server } = self;
         let Cluster { links, control } = state.cluster.as_deref_mut()?;
         let control = control.as_deref_mut()?;
         let (node, tasks, ring) = (&state.node, &state.tasks, &mut server.ring);
-        let mut desk = Desk { now, core: state.id, links, ring, node, tasks };
+        let mut context = ControlContext { now, core: state.id, links, ring, node, tasks };
         // Outputs of a node that starts.
-        control.drain(&mut desk);
-        let result = work(control, &mut desk);
-        control.tell_cores(&desk);
+        control.drain(&mut context);
+        let result = work(control, &mut context);
+        control.tell_cores(&context);
         Some(result)
     }
 
     /// Called when all cores have stopped accepting writes, and have reported whether they hold any
     /// data.
     pub(crate) fn surveyed(&mut self, via: Via, survey: Survey) {
-        self.with_control(|control, desk| {
-            control.tell_member(desk, Input::Surveyed(via, survey));
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::Surveyed(via, survey));
         });
     }
 
@@ -431,8 +436,8 @@ impl Runtime {
 
     /// Called when a core has fetched everything that peers have and it lacked.
     pub(super) fn on_caught_up(&mut self, core: usize, core_count: usize) {
-        self.with_control(|control, desk| {
-            control.tell_member(desk, Input::CaughtUp { core, core_count });
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::CaughtUp { core, core_count });
         });
     }
 
@@ -440,20 +445,20 @@ impl Runtime {
     pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
         let cluster = self.state.node.cluster.as_ref();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
-        self.with_control(|control, desk| {
-            control.tell_member(desk, Input::DataLossSuspected(store))
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::DataLossSuspected(store))
         });
     }
 
     /// Called when a core has filled slots that are moving to this node.
     pub(super) fn on_filled(&mut self, filled: Vec<Filled>) {
-        self.with_control(|control, desk| control.tell_member(desk, Input::Filled(filled)));
+        self.with_control(|control, context| control.tell_member(context, Input::Filled(filled)));
     }
 
     /// Called when a core has compared all its copies in a round of the collection.
     pub(super) fn on_settled(&mut self, (core, core_count): (usize, usize), settled: Settled) {
-        self.with_control(|control, desk| {
-            control.tell_member(desk, Input::Settled { core, core_count, settled });
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::Settled { core, core_count, settled });
         });
     }
 
@@ -468,33 +473,35 @@ impl Runtime {
     }
 
     fn want(&mut self, input: impl FnOnce(Tag) -> Input<'static>, callback: Callback) {
-        self.with_control(|control, desk| {
+        self.with_control(|control, context| {
             let tag = Tag(control.next_tag);
             control.next_tag += 1;
             control.wishers.insert(tag, callback);
-            control.tell_member(desk, input(tag));
+            control.tell_member(context, input(tag));
         });
     }
 
     /// Called with the addresses of a seed, or with the reason why its host name could not be
     /// resolved.
     pub(super) fn seed_resolved(&mut self, index: usize, found: Result<Vec<SocketAddr>, String>) {
-        self.with_control(|control, desk| control.on_resolved(desk, index, found));
+        self.with_control(|control, context| control.on_resolved(context, index, found));
     }
 
     /// Asks which node is at an address where this node's own key was seen.
     pub(super) fn ask_twin(&mut self, address: SocketAddr) {
-        self.with_control(|control, desk| control.tell_member(desk, Input::Twin(address)));
+        self.with_control(|control, context| control.tell_member(context, Input::Twin(address)));
     }
 
     /// Called when a node of a cluster has connected, while this one belongs to none.
     pub(super) fn hear_of_cluster(&mut self, from: SocketAddr, epoch: Epoch) {
-        self.with_control(|control, desk| control.tell_member(desk, Input::Heard(from, epoch)));
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::Heard(from, epoch))
+        });
     }
 
     /// Tells the other members that this node leaves.
     pub(crate) fn leave(&mut self) {
-        self.with_control(|control, desk| control.tell_member(desk, Input::Leave));
+        self.with_control(|control, context| control.tell_member(context, Input::Leave));
     }
 }
 

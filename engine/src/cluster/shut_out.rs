@@ -13,7 +13,7 @@ use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::agreement::Tag;
 use gridkv_core::error::Error;
 
-use super::control::{Control, Desk};
+use super::control::{Control, ControlContext};
 use super::keeper;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
@@ -79,19 +79,19 @@ impl Runtime {
 
 impl Control {
     /// Proposes the keys to the members that have not agreed on them yet, when it is time.
-    pub(super) fn propose_shut_out(&mut self, desk: &mut Desk<'_>) {
-        if self.propose_at.is_none_or(|at| desk.now.at < at) {
+    pub(super) fn propose_shut_out(&mut self, context: &mut ControlContext<'_>) {
+        if self.propose_at.is_none_or(|at| context.now.at < at) {
             return;
         }
         let revoked = self.member.state().map_or(&[][..], |state| &state.topology.revoked);
         let is_agreed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
-        let keys = desk.links.shut_out.iter().filter(|key| !is_agreed(key)).copied();
+        let keys = context.links.shut_out.iter().filter(|key| !is_agreed(key)).copied();
         let keys: Vec<PublicKey> = keys.collect();
-        self.propose_at = (!keys.is_empty()).then_some(desk.now.at + PROPOSE_AGAIN);
+        self.propose_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_AGAIN);
         for key in keys {
             let tag = Tag(self.next_tag);
             self.next_tag += 1;
-            self.tell_member(desk, Input::ChangeRequest(tag, Change::Revoke(key.0)));
+            self.tell_member(context, Input::ChangeRequest(tag, Change::Revoke(key.0)));
         }
     }
 }

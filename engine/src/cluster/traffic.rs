@@ -71,7 +71,7 @@ impl Runtime {
         let control = self.state.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
         let is_due = |at: Instant| at <= now.at;
         if control.is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
-            self.with_control(|control, desk| control.turn(desk, &ready));
+            self.with_control(|control, context| control.turn(context, &ready));
         }
         let (links, ring) = self.links();
         if links.due_at().is_some_and(|at| at <= now.at) {
@@ -215,7 +215,7 @@ impl Runtime {
             }
             kind @ (Kind::Agreement | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
-                let taken = self.with_control(|it, desk| it.take_frame(desk, id, kind, body));
+                let taken = self.with_control(|it, context| it.take_frame(context, id, kind, body));
                 let nobody = "it speaks of the cluster to a core that does not speak for the node";
                 taken.unwrap_or(Err(nobody))?;
                 Ok(1)

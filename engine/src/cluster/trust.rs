@@ -18,7 +18,7 @@ use gridkv_cluster::identity::{
 };
 use gridkv_cluster::model::MemberId;
 
-use super::control::{Control, Desk};
+use super::control::{Control, ControlContext};
 use super::identity_files;
 use super::start::ClusterNode;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
@@ -211,14 +211,14 @@ impl Runtime {
 impl Control {
     /// Ends the links of peers that have not proven in time that they know a secret that still counts. Members do so
     /// with their datagrams, so that their links, and the requests on them, go on.
-    pub(super) fn end_unproven(&mut self, desk: &Desk<'_>) {
-        if self.prove_until.is_none_or(|at| desk.now.at < at) {
+    pub(super) fn end_unproven(&mut self, context: &ControlContext<'_>) {
+        if self.prove_until.is_none_or(|at| context.now.at < at) {
             return;
         }
         self.prove_until = None;
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
-        let handle = Handle::of_command(desk.node);
-        desk.tasks.spawn_quietly(Urgency::Background, async move {
+        let handle = Handle::of_command(context.node);
+        context.tasks.spawn_quietly(Urgency::Background, async move {
             let end = move |runtime: &mut Runtime| {
                 if let Some(cluster) = &mut runtime.state.cluster {
                     cluster.links.keep_only(&proven);
