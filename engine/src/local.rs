@@ -12,7 +12,7 @@ use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use gridkv_core::wait::{Done, Hold};
 
 use crate::handle::Handle;
-use crate::runtime::tasks::{Stopping, Tenant};
+use crate::runtime::tasks::{ShardAccess, Stopping};
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
 /// [`Builder::service`](crate::Builder::service)). Not `Send`: it stays on its core.
@@ -27,7 +27,7 @@ use crate::runtime::tasks::{Stopping, Tenant};
 #[derive(Clone)]
 pub struct Local {
     handle: Handle,
-    tenant: Rc<Tenant>,
+    shard_access: Rc<ShardAccess>,
 }
 
 impl std::fmt::Debug for Local {
@@ -37,14 +37,14 @@ impl std::fmt::Debug for Local {
 }
 
 impl Local {
-    pub(crate) fn new(handle: Handle, tenant: Tenant) -> Self {
-        Self { handle, tenant: Rc::new(tenant) }
+    pub(crate) fn new(handle: Handle, shard_access: ShardAccess) -> Self {
+        Self { handle, shard_access: Rc::new(shard_access) }
     }
 
     /// The number of the core.
     #[must_use]
     pub fn core(&self) -> usize {
-        self.tenant.core()
+        self.shard_access.core()
     }
 
     /// Whether `key` belongs to this core.
@@ -63,7 +63,7 @@ impl Local {
     /// tasks that still run.
     #[must_use]
     pub fn stopping(&self) -> Stopping {
-        self.tenant.stopping()
+        self.shard_access.stopping()
     }
 
     /// Runs `work` at once with the shard of `key`: any number of operations, in one step. It returns before the
@@ -299,7 +299,7 @@ impl Local {
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if self.handle.is_replicated() || !self.is_own(token) || self.tenant.has_locks() {
+        if self.handle.is_replicated() || !self.is_own(token) || self.shard_access.has_locks() {
             return None;
         }
         match self.run(token, work).transpose()? {
@@ -315,7 +315,7 @@ impl Local {
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<Option<Done<T>>, Error> {
         let shard = gridkv_cluster::ShardRange::owner(token, self.handle.shard_count());
-        self.tenant.with_shard(shard.0, |shard| {
+        self.shard_access.with_shard(shard.0, |shard| {
             shard.refresh_time();
             let done = shard.attempt(work);
             shard.forget_wait();

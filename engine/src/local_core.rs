@@ -51,7 +51,7 @@ impl std::fmt::Debug for LocalCore {
 
 impl LocalCore {
     pub(crate) fn new(engine: Engine, hosted: Hosted) -> Self {
-        let local = Local::new(Handle::new(hosted.node()), hosted.take_tenant());
+        let local = Local::new(Handle::new(hosted.node()), hosted.take_shard_access());
         Self { engine: Some(engine), local: Some(local), hosted }
     }
 

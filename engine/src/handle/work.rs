@@ -161,7 +161,7 @@ impl Handle {
         // The task's calls are not refused while the engine stops.
         let handle = Self { outlasts_closing: true, ..self.clone() };
         let start = move |runtime: &mut Runtime| {
-            let local = Local::new(handle, runtime.state.tenant());
+            let local = Local::new(handle, runtime.state.shard_access());
             let run = async move {
                 let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;
                 // The receiver may have been dropped.

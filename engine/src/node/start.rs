@@ -380,7 +380,7 @@ impl Seat {
 /// Starts the tasks of the embedding service on a core.
 fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::of_command(node), runtime.state.tenant()));
+        let task = service(Local::new(Handle::of_command(node), runtime.state.shard_access()));
         let id = runtime.state.id;
         runtime.state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
@@ -402,7 +402,7 @@ async fn seat_core(
     let alarms = core.server.ring.activity().and_then(|activity| {
         let alarms = pump::Alarms { activity, bell: node.ports[id].bell().watch()? };
         if let Some(host) = &host {
-            host.start(core.state.tenant(), &alarms)?;
+            host.start(core.state.shard_access(), &alarms)?;
         }
         Ok(alarms)
     });

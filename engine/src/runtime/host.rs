@@ -21,7 +21,7 @@ use glommio::{LocalExecutor, Placement};
 use rustix::event::epoll;
 
 use super::pump::Alarms;
-use super::tasks::Tenant;
+use super::tasks::ShardAccess;
 use crate::node::Node;
 use crate::node::start::{Seat, leave, note_end};
 use crate::patience;
@@ -46,7 +46,7 @@ pub(crate) struct Host {
     /// Readable when the core has something to do.
     alarm: OnceCell<OwnedFd>,
     /// The thread's access to the shards, until it takes it.
-    tenant: Cell<Option<Tenant>>,
+    shard_access: Cell<Option<ShardAccess>>,
 }
 
 impl Host {
@@ -58,7 +58,7 @@ impl Host {
             core: RefCell::new(None),
             thread: RefCell::new(None),
             alarm: OnceCell::new(),
-            tenant: Cell::new(None),
+            shard_access: Cell::new(None),
         }
     }
 
@@ -67,8 +67,8 @@ impl Host {
     /// # Errors
     ///
     /// When the process has no descriptor left.
-    pub(crate) fn start(&self, tenant: Tenant, alarms: &Alarms) -> io::Result<()> {
-        self.tenant.set(Some(tenant));
+    pub(crate) fn start(&self, shard_access: ShardAccess, alarms: &Alarms) -> io::Result<()> {
+        self.shard_access.set(Some(shard_access));
         let both = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for alarm in [&alarms.activity, &alarms.bell] {
             epoll::add(&both, alarm, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
@@ -186,8 +186,8 @@ impl Hosted {
         &self.node
     }
 
-    pub(crate) fn take_tenant(&self) -> Tenant {
-        self.host.tenant.take().expect("a core that has started has a place for its thread")
+    pub(crate) fn take_shard_access(&self) -> ShardAccess {
+        self.host.shard_access.take().expect("a core that has started has a place for its thread")
     }
 
     /// Readable while the core has something to do.

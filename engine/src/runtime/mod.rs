@@ -61,7 +61,7 @@ use self::latencies::{Begun, Latencies};
 use self::rates::{PerSecond, Rates};
 use self::redaction::shown_words;
 use self::slowlog::{LogKind, Slowlog};
-use self::tasks::{Tasks, Tenant};
+use self::tasks::{ShardAccess, Tasks};
 use self::turns::{Longest, Turns};
 use self::waits::Queues;
 use crate::cluster::{Cluster, LinkEvent};
@@ -127,8 +127,8 @@ impl CoreState {
     }
 
     /// Access to the shards for a task of the embedding service.
-    pub(crate) fn tenant(&self) -> Tenant {
-        Tenant::new(&self.tasks, self.id, self.core.shards.first())
+    pub(crate) fn shard_access(&self) -> ShardAccess {
+        ShardAccess::new(&self.tasks, self.id, self.core.shards.first())
     }
 
     /// The accounts for what is kept for a client between its requests.

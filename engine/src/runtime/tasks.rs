@@ -227,7 +227,7 @@ impl Tasks {
     }
 
     /// Starts a task of the embedding service. The executor runs until the task has ended, whether it keeps its
-    /// [`Tenant`] or not.
+    /// [`ShardAccess`] or not.
     pub(crate) fn spawn_service(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
         let running = Running::new(self);
         let work = async move {
@@ -306,14 +306,14 @@ impl Drop for Running {
 }
 
 /// Access to a core's shards for a task of the embedding service.
-pub(crate) struct Tenant {
+pub(crate) struct ShardAccess {
     running: Running,
     core: usize,
     /// The first of the core's shards.
     first: u16,
 }
 
-impl Tenant {
+impl ShardAccess {
     pub(crate) fn new(tasks: &Rc<Tasks>, core: usize, first: u16) -> Self {
         Self { running: Running::new(tasks), core, first }
     }
