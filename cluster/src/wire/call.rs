@@ -26,7 +26,7 @@ pub enum Call {
     /// Was everything up to this version removed?
     HasCleared { timestamp: u64, node: u16 },
     /// Has such a client asked this node for the map of slots? Only nodes of earlier versions ask this.
-    KnowsKin(Kin),
+    KnowsClientFamily(ClientFamily),
     /// Take a snapshot with this name, of all versions up to the timestamp `cut`.
     Snapshot { name: String, cut: u64 },
     /// Is the snapshot with this name taken, and at which path?
@@ -39,7 +39,7 @@ pub enum Call {
 
 /// Properties that all connections of one client share, as far as a server can see them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct Kin {
+pub struct ClientFamily {
     /// Address that they come from.
     pub host: IpAddr,
     /// Name of the client library.
@@ -121,12 +121,12 @@ mod tests {
     fn calls_and_answers_come_back() {
         let walk = Call::Walk { from: 1, to: u64::MAX, budget: 3 };
         let host = IpAddr::from([127, 0, 0, 1]);
-        let kin = Kin { host, library: b"redis-py".to_vec(), version: Vec::new() };
+        let family = ClientFamily { host, library: b"redis-py".to_vec(), version: Vec::new() };
         let has_cleared = Call::HasCleared { timestamp: 4, node: 5 };
         let snapshot = Call::Snapshot { name: "a".to_owned(), cut: 8 };
         let taken = Call::SnapshotTaken("a".to_owned());
         let range = Call::Range { first: b"a".to_vec(), end: None, budget: 9 };
-        let others = [Call::KnowsKin(kin), snapshot, taken, range, Call::Report];
+        let others = [Call::KnowsClientFamily(family), snapshot, taken, range, Call::Report];
         for call in [walk, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }

@@ -6,7 +6,7 @@
 
 use std::fmt::Write;
 
-use super::call::{Call, CallAnswer, Kin, Report};
+use super::call::{Call, CallAnswer, ClientFamily, Report};
 use super::command::{Command, CommandReply, End};
 use super::comparison::{Answer as Difference, AnswerWriter, Own, Question};
 use super::frame::{FrameWriter, Kind};
@@ -162,12 +162,16 @@ fn commands() -> Vec<Vec<u8>> {
 }
 
 fn calls() -> Vec<Vec<u8>> {
-    let kin = Kin { host: [10, 0, 0, 1].into(), library: b"lib".to_vec(), version: b"1".to_vec() };
+    let family = ClientFamily {
+        host: [10, 0, 0, 1].into(),
+        library: b"lib".to_vec(),
+        version: b"1".to_vec(),
+    };
     let calls = [
         Call::Walk { from: 1, to: 2, budget: 3 },
         Call::Count,
         Call::HasCleared { timestamp: 4, node: 5 },
-        Call::KnowsKin(kin),
+        Call::KnowsClientFamily(family),
         Call::Snapshot { name: "name".to_owned(), cut: 4 },
         Call::SnapshotTaken("name".to_owned()),
     ];

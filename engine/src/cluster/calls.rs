@@ -218,7 +218,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
         Call::Report => handle.report().await.map(CallAnswer::Report),
         // Asked by older nodes, which then show their clients all keys.
-        Call::KnowsKin(_) => Ok(CallAnswer::Is(false)),
+        Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
         Call::Count => handle.stats().await.map(|stats| CallAnswer::Count(stats.key_count)),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };

@@ -15,7 +15,7 @@
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
 //!   found; [`keeper`]: writes promises to disk before they are sent
-//! - [`face`]: the cluster as Redis' clients see it; [`kin`]: finds out which of them ask for that
+//! - [`face`]: the cluster as Redis' clients see it; [`family`]: finds out which of them ask for that
 //! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
 //! - [`spans`]: traced operations in the log, and for OpenTelemetry
 //! - [`calls`]: other calls between nodes; [`reports`]: what members say of themselves
