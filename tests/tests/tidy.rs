@@ -47,7 +47,7 @@ const SOCKET_PLACES: [&str; 5] = [
 const FILE_PLACES: [&str; 13] = [
     "engine/src/cli/",
     "engine/src/cluster/identity_files.rs",
-    "engine/src/cluster/keeper.rs",
+    "engine/src/cluster/state_writer.rs",
     "engine/src/cluster/shut_out.rs",
     "engine/src/cluster/start.rs",
     "engine/src/config/rewrite.rs",

@@ -31,10 +31,10 @@ use gridkv_net::transport::Datagrams;
 
 use super::Cluster;
 use super::arrivals::Arrivals;
-use super::keeper::Keeper;
 use super::link::Target;
 use super::links::Links;
 use super::seeds::Seeds;
+use super::state_writer::StateWriter;
 use super::status::Status;
 use super::story::news;
 use crate::handle::Handle;
@@ -59,7 +59,7 @@ pub(crate) struct Control {
     pub(crate) seal: DatagramSeal,
     pub(super) local: Arc<Local>,
     datagrams: Box<dyn Datagrams>,
-    keeper: Keeper,
+    state_writer: StateWriter,
     seeds: Seeds,
     /// Peers that have connected, but have not said yet which shard they want.
     pub(super) arrivals: Arrivals,
@@ -111,7 +111,7 @@ impl Control {
             seal: DatagramSeal::new(run),
             local,
             datagrams,
-            keeper: Keeper::new(file),
+            state_writer: StateWriter::new(file),
             seeds,
             arrivals: Arrivals::new(connect_timeout),
             vias: BTreeMap::new(),
@@ -132,7 +132,7 @@ impl Control {
 
     /// The time of the next turn, if no event comes before.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let has_work = self.is_new || !self.stale_cores.is_empty() || self.keeper.is_done();
+        let has_work = self.is_new || !self.stale_cores.is_empty() || self.state_writer.is_done();
         let now = has_work.then_some(Instant::ZERO);
         let timers =
             [self.arrivals.due_at(), self.seeds.due_at(), self.propose_at, self.prove_until];
@@ -163,7 +163,7 @@ impl Control {
             }
         }
         self.look_at_arrivals(context);
-        self.look_at_keeper(context);
+        self.poll_state_writer(context);
         if self.member.poll_timeout().is_some_and(|at| at <= context.now.at) {
             self.tell_member(context, Input::Timeout);
         }
@@ -206,8 +206,8 @@ impl Control {
     }
 
     /// Checks whether the membership's state is on disk.
-    fn look_at_keeper(&mut self, context: &mut ControlContext<'_>) {
-        if self.keeper.take_done() {
+    fn poll_state_writer(&mut self, context: &mut ControlContext<'_>) {
+        if self.state_writer.take_done() {
             self.tell_member(context, Input::Kept);
         }
     }
@@ -228,7 +228,7 @@ impl Control {
     fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
-                Output::Keep(bytes) => self.keeper.keep(context.node, bytes),
+                Output::Keep(bytes) => self.state_writer.keep(context.node, bytes),
                 Output::Datagram { to, bytes } => {
                     let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
@@ -430,8 +430,8 @@ impl Runtime {
     }
 
     /// Checks whether the membership's state is on disk, or could not be written.
-    pub(super) fn look_at_keeper(&mut self) {
-        self.with_control(Control::look_at_keeper);
+    pub(super) fn poll_state_writer(&mut self) {
+        self.with_control(Control::poll_state_writer);
     }
 
     /// Called when a core has fetched everything that peers have and it lacked.

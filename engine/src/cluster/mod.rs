@@ -14,7 +14,7 @@
 //!   [`peers`]: what they have carried
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
-//!   found; [`keeper`]: writes promises to disk before they are sent
+//!   found; [`state_writer`]: writes promises to disk before they are sent
 //! - [`face`]: the cluster as Redis' clients see it; [`family`]: finds out which of them ask for that
 //! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
 //! - [`spans`]: traced operations in the log, and for OpenTelemetry
@@ -34,7 +34,6 @@ pub(crate) mod changes;
 pub(crate) mod control;
 pub(crate) mod face;
 pub mod identity_files;
-mod keeper;
 pub(crate) mod link;
 pub(crate) mod links;
 mod peers;
@@ -44,6 +43,7 @@ mod seeds;
 mod shut_out;
 mod spans;
 pub(crate) mod start;
+mod state_writer;
 pub(crate) mod status;
 mod story;
 pub(crate) mod traffic;

@@ -14,7 +14,7 @@ use gridkv_cluster::topology::agreement::Tag;
 use gridkv_core::error::Error;
 
 use super::control::{Control, ControlContext};
-use super::keeper;
+use super::state_writer;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 
@@ -45,7 +45,7 @@ fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
         keys.push(key);
     }
     let text: String = keys.iter().map(|key| format!("{key}\n")).collect();
-    keeper::write_durably(&directory.join(FILE), text.as_bytes())
+    state_writer::write_durably(&directory.join(FILE), text.as_bytes())
 }
 
 impl Handle {

@@ -25,7 +25,7 @@ use super::control::{CONTROL_CORE, Control, Parts};
 use super::links::{Links, random};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
-use super::{Cluster, coordinator_config, identity_files, keeper, shut_out, trust};
+use super::{Cluster, coordinator_config, identity_files, shut_out, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, wrong};
 
@@ -354,7 +354,7 @@ fn read_losses(directory: &Path) -> std::io::Result<u64> {
 /// Adds one to the number of losses.
 fn count_loss(directory: &Path) -> std::io::Result<u64> {
     let losses = read_losses(directory)? + 1;
-    keeper::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
+    state_writer::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
     Ok(losses)
 }
 

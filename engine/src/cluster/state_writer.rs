@@ -29,13 +29,13 @@ const DONE: u8 = 2;
 const FAILED: u8 = 3;
 
 /// A file whose contents are replaced by one version after the other.
-pub(super) struct Keeper {
+pub(super) struct StateWriter {
     file: PathBuf,
     state: Arc<AtomicU8>,
     thread: Option<(Sender<Vec<u8>>, JoinHandle<()>)>,
 }
 
-impl Keeper {
+impl StateWriter {
     pub(super) fn new(file: PathBuf) -> Self {
         Self { file, state: Arc::new(AtomicU8::new(IDLE)), thread: None }
     }
@@ -54,7 +54,7 @@ impl Keeper {
         sender.send(bytes).expect("the thread waits for work");
     }
 
-    /// Whether [`Keeper::take_done`] has something to tell.
+    /// Whether [`StateWriter::take_done`] has something to tell.
     pub(super) fn is_done(&self) -> bool {
         matches!(self.state.load(Ordering::Acquire), DONE | FAILED)
     }
@@ -73,7 +73,7 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for StateWriter {
     /// Waits for the current write, since another node may use the directory right after this.
     fn drop(&mut self) {
         if let Some((sender, thread)) = self.thread.take() {
@@ -102,7 +102,7 @@ fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node
         let Some(node) = node.upgrade() else { return };
         // If the control core's mailbox is full, it has its next turn at once, and checks by
         // itself.
-        control::try_post(&node, crate::runtime::Runtime::look_at_keeper);
+        control::try_post(&node, crate::runtime::Runtime::poll_state_writer);
     }
 }
 
