@@ -12,7 +12,7 @@ use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 
 use crate::cluster::control::CONTROL_CORE;
-use crate::cluster::face::Copies;
+use crate::cluster::redis_view::Copies;
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};

@@ -15,7 +15,7 @@
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
 //!   found; [`state_writer`]: writes promises to disk before they are sent
-//! - [`face`]: the cluster as Redis' clients see it; [`family`]: finds out which of them ask for that
+//! - [`redis_view`]: the cluster as Redis' clients see it; [`family`]: finds out which of them ask for that
 //! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
 //! - [`spans`]: traced operations in the log, and for OpenTelemetry
 //! - [`calls`]: other calls between nodes; [`reports`]: what members say of themselves
@@ -32,11 +32,11 @@ mod batches;
 mod calls;
 pub(crate) mod changes;
 pub(crate) mod control;
-pub(crate) mod face;
 pub mod identity_files;
 pub(crate) mod link;
 pub(crate) mod links;
 mod peers;
+pub(crate) mod redis_view;
 pub(crate) mod replicas;
 pub(crate) mod reports;
 mod seeds;

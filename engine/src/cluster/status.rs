@@ -15,8 +15,8 @@ use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::control::CONTROL_CORE;
-use super::face::Leaders;
 use super::peers::{Figures, PeerFigures, Traffic};
+use super::redis_view::Leaders;
 use crate::handle::Handle;
 use crate::runtime::Runtime;
 

@@ -14,7 +14,7 @@ use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
 
-use crate::cluster::face::Leaders;
+use crate::cluster::redis_view::Leaders;
 use crate::handle::Handle;
 
 type Keys = Vec<Vec<u8>>;

@@ -1,7 +1,7 @@
 //! Commands of tools for clusters: CLUSTER INFO, NODES, MYID, SHARDS, SLOTS, those about the keys of
 //! a slot, and GRIDKV CONSISTENCY and SCOPE.
 //!
-//! Slots are shown as they are placed ([`face`](crate::cluster::face)). Any node serves any key all the
+//! Slots are shown as they are placed ([`redis_view`](crate::cluster::redis_view)). Any node serves any key all the
 //! same: no client is ever redirected.
 //!
 //! Commands about the keys of a slot use the node's own live copies, in a cluster or not.
@@ -19,7 +19,7 @@ use gridkv_core::shards::Shards;
 use super::node::Task;
 use super::scope::Scope;
 use super::{SessionCall, TaskCall, parse_level};
-use crate::cluster::face::{Face, Node};
+use crate::cluster::redis_view::{Node, RedisClusterView};
 use crate::cluster::status::Status;
 use crate::handle::Handle;
 use crate::health::Verdict;
@@ -36,13 +36,14 @@ const KEY_OVERHEAD_BYTES: usize = 16;
 const PIECE_BYTES: usize = 256 << 10;
 
 /// The state of the cluster, for a node that belongs to one, and the view for the client.
-async fn face(call: &TaskCall) -> Result<(Status, Face), Failure> {
+async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView), Failure> {
     check_enabled(&call.handle)?;
     let status = Status::collect(&call.handle).await?;
     let announced = call.handle.node().config.announce.clone();
     let reached = announced.or_else(|| call.client.local_address.map(Endpoint::from));
-    let face = Face::new(&status, reached, call.handle.node().config.cluster.quorums());
-    Ok((status, face))
+    let redis_view =
+        RedisClusterView::new(&status, reached, call.handle.node().config.cluster.quorums());
+    Ok((status, redis_view))
 }
 
 fn check_enabled(handle: &Handle) -> Result<(), Failure> {
@@ -55,8 +56,8 @@ fn check_enabled(handle: &Handle) -> Result<(), Failure> {
 /// `CLUSTER INFO`
 pub(crate) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (status, face) = face(&call).await?;
-        let counts = face.counts;
+        let (status, redis_view) = redis_view(&call).await?;
+        let counts = redis_view.counts;
         let health = call.handle.health().await?;
         let state = if health.verdict() == Verdict::Down { "fail" } else { "ok" };
         let lines = [
@@ -66,8 +67,8 @@ pub(crate) fn info(call: TaskCall) -> Task {
             format!("cluster_slots_ok:{}", counts.ok),
             format!("cluster_slots_pfail:{}", counts.suspected),
             format!("cluster_slots_fail:{}", counts.failed),
-            format!("cluster_known_nodes:{}", face.nodes.len()),
-            format!("cluster_size:{}", face.masters().len()),
+            format!("cluster_known_nodes:{}", redis_view.nodes.len()),
+            format!("cluster_size:{}", redis_view.masters().len()),
             format!("cluster_current_epoch:{}", status.epoch),
             format!("cluster_my_epoch:{}", status.epoch),
             format!("gridkv_replicas:{}", status.replicas),
@@ -82,8 +83,8 @@ pub(crate) fn info(call: TaskCall) -> Task {
 /// `CLUSTER MYID`
 pub(crate) fn my_id(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (_, face) = face(&call).await?;
-        let own = face.nodes.iter().find(|node| node.is_self);
+        let (_, redis_view) = redis_view(&call).await?;
+        let own = redis_view.nodes.iter().find(|node| node.is_self);
         call.reply(|reply| reply.bulk(own.map_or("", |node| node.id.as_str()).as_bytes()));
         Ok(())
     })
@@ -92,10 +93,10 @@ pub(crate) fn my_id(call: TaskCall) -> Task {
 /// `CLUSTER NODES`: each member with the slots that it leads.
 pub(crate) fn nodes(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (status, face) = face(&call).await?;
-        let masters = face.masters();
+        let (status, redis_view) = redis_view(&call).await?;
+        let masters = redis_view.masters();
         let mut lines = String::new();
-        for (index, node) in face.nodes.iter().enumerate() {
+        for (index, node) in redis_view.nodes.iter().enumerate() {
             let Endpoint { host, port } = &node.endpoint;
             let bus = node.address.port();
             let name =
@@ -127,9 +128,9 @@ fn range_text((first, last): &(u16, u16)) -> String {
 /// `CLUSTER SHARDS`: one shard for each master, with the nodes that keep copies of all its slots.
 pub(crate) fn shards(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (status, face) = face(&call).await?;
+        let (status, redis_view) = redis_view(&call).await?;
         call.client.scope.divide(status.leaders);
-        let masters = face.masters();
+        let masters = redis_view.masters();
         call.reply(|reply| {
             reply.array(masters.len());
             for (master, ranges) in &masters {
@@ -140,12 +141,12 @@ pub(crate) fn shards(call: TaskCall) -> Task {
                     reply.integer(i64::from(*first));
                     reply.integer(i64::from(*last));
                 }
-                let replicas = face.replicas_of(*master);
+                let replicas = redis_view.replicas_of(*master);
                 reply.bulk(b"nodes");
                 reply.array(1 + replicas.len());
-                write_node(reply, &face.nodes[*master], "master");
+                write_node(reply, &redis_view.nodes[*master], "master");
                 for replica in replicas {
-                    write_node(reply, &face.nodes[replica], "replica");
+                    write_node(reply, &redis_view.nodes[replica], "replica");
                 }
             }
         });
@@ -177,9 +178,9 @@ fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
 /// `CLUSTER SLOTS`: each run of slots with its master, then the replicas that answer.
 pub(crate) fn slots(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (status, face) = face(&call).await?;
+        let (status, redis_view) = redis_view(&call).await?;
         call.client.scope.divide(status.leaders);
-        let runs = face.shown_runs();
+        let runs = redis_view.shown_runs();
         call.reply(|reply| {
             reply.array(runs.len());
             for run in &runs {
@@ -187,7 +188,7 @@ pub(crate) fn slots(call: TaskCall) -> Task {
                 reply.integer(i64::from(run.first));
                 reply.integer(i64::from(run.last));
                 for index in std::iter::once(&run.master).chain(&run.replicas) {
-                    let node = &face.nodes[*index];
+                    let node = &redis_view.nodes[*index];
                     reply.array(3);
                     reply.bulk(node.endpoint.host.as_bytes());
                     reply.integer(i64::from(node.endpoint.port));

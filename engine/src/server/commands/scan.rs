@@ -21,7 +21,7 @@ use gridkv_core::walk::Cursor;
 
 use super::TaskCall;
 use super::scope::{Presence, leaders_of};
-use crate::cluster::face::Leaders;
+use crate::cluster::redis_view::Leaders;
 use crate::handle::Handle;
 use crate::walk::{STEP_SLOTS, replicated, step_own};
 

@@ -178,18 +178,19 @@ pub(crate) struct SlotCounts {
 
 /// The whole cluster, as clients see it.
 #[derive(Clone, Debug)]
-pub(crate) struct Face {
+pub(crate) struct RedisClusterView {
     pub(crate) nodes: Vec<Node>,
     /// In the order of the slots, without those that have no master.
     pub(crate) runs: Vec<Run>,
     pub(crate) counts: SlotCounts,
 }
 
-impl Face {
+impl RedisClusterView {
     /// The view that follows from `status`. `reached` is the address at which a client has reached
     /// this node, which is shown as its own.
     pub(crate) fn new(status: &Status, reached: Option<Endpoint>, quorums: Quorums) -> Self {
-        let mut face = Self { nodes: Vec::new(), runs: Vec::new(), counts: SlotCounts::default() };
+        let mut redis_view =
+            Self { nodes: Vec::new(), runs: Vec::new(), counts: SlotCounts::default() };
         let heard =
             |node: u16| status.leaders.as_ref().is_some_and(|it| it.heard.contains(&NodeId(node)));
         let mut indexes = BTreeMap::new();
@@ -198,8 +199,8 @@ impl Face {
             let Some(endpoint) = own.or_else(|| member.clients.as_ref()?.parse().ok()) else {
                 continue;
             };
-            indexes.insert(NodeId(member.node), face.nodes.len());
-            face.nodes.push(Node {
+            indexes.insert(NodeId(member.node), redis_view.nodes.len());
+            redis_view.nodes.push(Node {
                 id: long_id(member),
                 endpoint,
                 address: member.address.parse().expect("it was an address"),
@@ -209,9 +210,9 @@ impl Face {
             });
         }
         if let Some(leaders) = status.leaders.as_ref().filter(|it| it.own.is_some()) {
-            face.add_slots(leaders, &indexes, quorums);
+            redis_view.add_slots(leaders, &indexes, quorums);
         }
-        face
+        redis_view
     }
 
     fn add_slots(
