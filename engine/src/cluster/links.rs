@@ -32,9 +32,9 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
 use super::link::{Link, State, Target, WAITING_BYTES_MAX};
+use super::link_log::LinkLog;
 use super::peers::{Figures, Traffic, rules};
 use super::transport::Carrier;
-use super::troubles::Troubles;
 use crate::strangers::Strangers;
 
 /// Time for the last message to a peer that is refused, which has the reason.
@@ -79,7 +79,7 @@ pub(crate) struct Links {
     revoked: BTreeSet<MemberId>,
     /// Keys that were revoked at this node.
     pub(super) shut_out: BTreeSet<PublicKey>,
-    troubles: Troubles,
+    link_log: LinkLog,
     /// An address where this node's own key was seen.
     pub(super) twin_at: Option<SocketAddr>,
     /// The address of a node that has connected and belongs to a cluster, and its epoch, while this
@@ -119,7 +119,7 @@ impl Links {
             stores_heard: BTreeMap::new(),
             revoked: BTreeSet::new(),
             shut_out: BTreeSet::new(),
-            troubles: Troubles::default(),
+            link_log: LinkLog::default(),
             twin_at: None,
             heard: None,
             bytes_in: 0,
@@ -581,7 +581,7 @@ impl Links {
         link.peer = Some(peer.id);
         link.failures = 0;
         let address = link.target.map_or(link.address, |target| target.address);
-        self.troubles.forget(address);
+        self.link_log.forget(address);
         self.queue.push(id);
         Ok(Change::Opened(id))
     }
@@ -632,20 +632,20 @@ impl Links {
 
     /// The latest problem with a peer that this node tries to reach.
     pub(super) fn trouble(&self) -> Option<String> {
-        self.troubles.latest()
+        self.link_log.latest()
     }
 
     /// Logs why a peer cannot be reached.
     pub(super) fn tell_failure(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
-            self.troubles.on_failure(link, why);
+            self.link_log.on_failure(link, why);
         }
     }
 
     /// Logs why a handshake has failed.
     pub(super) fn tell_refusal(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
-            self.troubles.on_refusal(link, why);
+            self.link_log.on_refusal(link, why);
         }
     }
 

@@ -10,7 +10,7 @@
 //! - [`machine`]: the part of a core that handles keys, without I/O
 //! - [`replicas`]: carries out the machine's outputs
 //! - [`links`], [`link`], [`batches`], [`traffic`]: connections to peers, and their data; [`transport`]: what carries
-//!   them; [`troubles`]: what the log says of them;
+//!   them; [`link_log`]: what the log says of them;
 //!   [`peers`]: what they have carried
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
@@ -34,6 +34,7 @@ pub(crate) mod changes;
 pub(crate) mod control;
 pub mod identity_files;
 pub(crate) mod link;
+mod link_log;
 pub(crate) mod links;
 mod peers;
 pub(crate) mod redis_view;
@@ -48,7 +49,6 @@ pub(crate) mod status;
 mod story;
 pub(crate) mod traffic;
 mod transport;
-mod troubles;
 pub(crate) mod trust;
 
 use gridkv_cluster::Instant;

@@ -20,13 +20,13 @@ const TOLD_COUNT_MAX: usize = 256;
 
 /// Troubles with peers that were logged, until they are over.
 #[derive(Debug, Default)]
-pub(super) struct Troubles {
+pub(super) struct LinkLog {
     told: BTreeSet<(SocketAddr, Trouble)>,
     /// The latest one with a peer that this node tries to reach, until that succeeds.
     latest: Option<(SocketAddr, String)>,
 }
 
-impl Troubles {
+impl LinkLog {
     /// Logs why a peer cannot be reached, once until it can be reached again.
     pub(super) fn on_failure(&mut self, link: &Link, why: &str) {
         let Some(target) = link.target else { return };
