@@ -11,7 +11,7 @@ use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::replication::{
-    Applied, Archive, Computed, Config, Context, Coordinator, Excerpt, Level, OpId, Output,
+    Applied, Archive, Computed, Config, Context, Coordinator, Level, LogSlice, OpId, Output,
     Quorums, Records, Replica, ReplicaState, Unready, View, Work,
 };
 use crate::time::{Instant, Now, WallTime};
@@ -328,8 +328,8 @@ impl Rig {
                 }
             }
             if let Some((peer, from)) = feeds.pop_front() {
-                let excerpt = self.excerpt(from);
-                self.coordinator.fed(self.now, peer, &excerpt);
+                let slice = self.slice(from);
+                self.coordinator.fed(self.now, peer, &slice);
             } else if let Some(op) = computes.pop_front() {
                 if source.is_rare(4) {
                     self.computing.push(op);
@@ -344,7 +344,7 @@ impl Rig {
         self.requests.drain(..self.requests.len().saturating_sub(64));
         assert!(self.ended <= self.begun, "an operation ends once");
         // Bounded by the client operations, and by one batch for each fed peer.
-        assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * Excerpt::COUNT_MAX);
+        assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * LogSlice::COUNT_MAX);
     }
 
     fn computed(&self, source: &mut Source<'_>, op: OpId) -> Computed {
@@ -355,13 +355,13 @@ impl Rig {
         Computed::Put(Draft::new(self.keys[&op], value, None))
     }
 
-    fn excerpt(&self, from: u64) -> Excerpt {
+    fn slice(&self, from: u64) -> LogSlice {
         let from = usize::try_from(from).expect("a place in the log") - 1;
-        let entries = self.log[from..].iter().take(Excerpt::COUNT_MAX);
+        let entries = self.log[from..].iter().take(LogSlice::COUNT_MAX);
         let entries: Vec<_> = entries.map(|it| AlignedVec::clone(it)).collect();
         let end = from + entries.len();
         let is_last = end == self.log.len();
-        Excerpt { entries, next: end as u64 + 1, lost_count: 0, is_last }
+        LogSlice { entries, next: end as u64 + 1, lost_count: 0, is_last }
     }
 }
 

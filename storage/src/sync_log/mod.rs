@@ -16,7 +16,7 @@ mod loom;
 #[cfg(test)]
 mod tests;
 
-use gridkv_cluster::replication::Excerpt;
+use gridkv_cluster::replication::LogSlice;
 use rkyv::util::AlignedVec;
 
 pub use self::ring::{Read, Sequence, SyncLog, SyncReader};
@@ -47,25 +47,25 @@ impl SyncReader {
     /// The entries from number `from` on, as many as a coordinator sends a peer at a time.
     /// Overwritten entries are counted.
     #[must_use]
-    pub fn excerpt(&self, from: u64) -> Excerpt {
-        let mut excerpt = Excerpt { next: from, ..Excerpt::default() };
+    pub fn slice(&self, from: u64) -> LogSlice {
+        let mut slice = LogSlice { next: from, ..LogSlice::default() };
         let mut entry = AlignedVec::new();
-        while excerpt.entries.len() < Excerpt::COUNT_MAX {
-            match self.read(Sequence(excerpt.next), &mut entry) {
+        while slice.entries.len() < LogSlice::COUNT_MAX {
+            match self.read(Sequence(slice.next), &mut entry) {
                 Read::Entry { next, .. } => {
-                    excerpt.entries.push(std::mem::take(&mut entry));
-                    excerpt.next = next.0;
+                    slice.entries.push(std::mem::take(&mut entry));
+                    slice.next = next.0;
                 }
                 Read::End => {
-                    excerpt.is_last = true;
+                    slice.is_last = true;
                     break;
                 }
                 Read::Overrun { oldest } => {
-                    excerpt.lost_count += oldest.0 - excerpt.next;
-                    excerpt.next = oldest.0;
+                    slice.lost_count += oldest.0 - slice.next;
+                    slice.next = oldest.0;
                 }
             }
         }
-        excerpt
+        slice
     }
 }

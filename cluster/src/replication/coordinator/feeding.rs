@@ -15,8 +15,8 @@ use crate::wire::message::{Ask, AskKind};
 
 /// A part of the sync log, read for a peer.
 #[derive(Debug, Default)]
-pub struct Excerpt {
-    /// Archived mutations, in order: at most [`Excerpt::COUNT_MAX`].
+pub struct LogSlice {
+    /// Archived mutations, in order: at most [`LogSlice::COUNT_MAX`].
     pub entries: Vec<AlignedVec>,
     /// Sequence number of the entry after the last one.
     pub next: u64,
@@ -26,7 +26,7 @@ pub struct Excerpt {
     pub is_last: bool,
 }
 
-impl Excerpt {
+impl LogSlice {
     /// Entries in one excerpt, at most.
     pub const COUNT_MAX: usize = BATCH_COUNT;
 }
@@ -47,9 +47,9 @@ impl Coordinator {
     }
 
     /// Takes the part of the log that [`Output::Feed`] asked for, and sends it to the peer.
-    pub fn fed(&mut self, now: Now, peer: NodeId, excerpt: &Excerpt) {
+    pub fn fed(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
         self.assert_drained();
-        assert!(excerpt.entries.len() <= Excerpt::COUNT_MAX);
+        assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };
         let placement = std::sync::Arc::clone(&view.placement);
         let for_peer = |entry: &AlignedVec| {
@@ -57,10 +57,10 @@ impl Coordinator {
             let set = placement.set(Slot::of(mutation.key).first());
             set.nodes().contains(&peer).then_some(set.since())
         };
-        let entries = excerpt.entries.iter().filter_map(|entry| Some((entry, for_peer(entry)?)));
+        let entries = slice.entries.iter().filter_map(|entry| Some((entry, for_peer(entry)?)));
         let entries: Vec<(&AlignedVec, u64)> = entries.collect();
         let can_send = is_fed(view, peer);
-        let place = (excerpt.next, excerpt.lost_count, excerpt.is_last);
+        let place = (slice.next, slice.lost_count, slice.is_last);
         self.catch_up.started(now.at, peer, place, entries.len());
         let until = now.at + self.config.request_timeout;
         for (entry, epoch) in entries {

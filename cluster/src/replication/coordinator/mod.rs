@@ -39,7 +39,7 @@ use smallvec::SmallVec;
 
 use self::changes::{ChangeKind, Computing};
 use self::clocks::Clocks;
-pub use self::feeding::Excerpt;
+pub use self::feeding::LogSlice;
 use self::ops::{Entry, Ops, Waiting};
 use self::retries::Retries;
 use self::settle::LateReads;

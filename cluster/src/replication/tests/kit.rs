@@ -212,13 +212,13 @@ impl Cluster {
                     let from = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> = node.log[from..]
                         .iter()
-                        .take(Excerpt::COUNT_MAX)
+                        .take(LogSlice::COUNT_MAX)
                         .map(|it| AlignedVec::clone(it))
                         .collect();
                     let end = from + entries.len();
                     let is_last = end == node.log.len();
-                    let excerpt = Excerpt { entries, next: end as u64 + 1, lost_count: 0, is_last };
-                    node.coordinator.fed(now, peer, &excerpt);
+                    let slice = LogSlice { entries, next: end as u64 + 1, lost_count: 0, is_last };
+                    node.coordinator.fed(now, peer, &slice);
                 }
                 Output::Done { op, outcome } => {
                     let before = self.ends.insert((at, op), End::Done(outcome));

@@ -149,12 +149,12 @@ impl Script {
                 Output::Feed { peer, from } => {
                     let at = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> =
-                        self.logged[at..].iter().take(Excerpt::COUNT_MAX).collect();
+                        self.logged[at..].iter().take(LogSlice::COUNT_MAX).collect();
                     let next = from + entries.len() as u64;
                     let is_last = at + entries.len() == self.logged.len();
                     let entries = entries.into_iter().map(|it| AlignedVec::clone(it)).collect();
-                    let excerpt = Excerpt { entries, next, lost_count: 0, is_last };
-                    self.coordinator.fed(now, peer, &excerpt);
+                    let slice = LogSlice { entries, next, lost_count: 0, is_last };
+                    self.coordinator.fed(now, peer, &slice);
                 }
                 Output::Done { op, outcome } => {
                     self.ends.insert(op, End::Done(outcome));

@@ -36,7 +36,7 @@ fn a_replica_that_stands_still_holds_up_nothing_and_is_fed_all_when_it_goes_on()
         script.run_for(Duration::from_micros(20));
         script.asked.clear();
     }
-    assert!(most_count <= 1 + Excerpt::COUNT_MAX, "{most_count} operations under way");
+    assert!(most_count <= 1 + LogSlice::COUNT_MAX, "{most_count} operations under way");
     assert!(most_bytes <= 1_000, "{most_bytes} bytes under way");
     // The replica goes on, and confirms all copies that it gets.
     let mut fed = 0;

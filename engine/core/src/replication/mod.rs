@@ -616,8 +616,8 @@ impl Machine {
                 assert_eq!(given.0, sequence, "the log and the coordinator count alike");
             }
             Output::Feed { peer, from } => {
-                let excerpt = self.reader.excerpt(from);
-                self.coordinator.fed(now, peer, &excerpt);
+                let slice = self.reader.slice(from);
+                self.coordinator.fed(now, peer, &slice);
             }
             Output::Done { op, outcome } => self.on_done(now, op, outcome),
         }
