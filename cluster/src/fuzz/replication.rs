@@ -324,12 +324,12 @@ impl Rig {
                         self.log.push(mutation);
                         assert_eq!(self.log.len() as u64, sequence);
                     }
-                    Output::Feed { peer, from } => feeds.push_back((peer, from)),
+                    Output::CatchUp { peer, from } => feeds.push_back((peer, from)),
                 }
             }
             if let Some((peer, from)) = feeds.pop_front() {
                 let slice = self.slice(from);
-                self.coordinator.fed(self.now, peer, &slice);
+                self.coordinator.on_log_read(self.now, peer, &slice);
             } else if let Some(op) = computes.pop_front() {
                 if source.is_rare(4) {
                     self.computing.push(op);

@@ -27,7 +27,7 @@ pub struct Missed {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Feed {
+struct PeerCatchUp {
     from: Option<u64>,
     batch: Option<Batch>,
     resume_at: Instant,
@@ -48,13 +48,13 @@ struct Batch {
 /// The feeds of all peers.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    feeds: BTreeMap<NodeId, Feed>,
+    feeds: BTreeMap<NodeId, PeerCatchUp>,
 }
 
 impl CatchUp {
     /// Notes that a peer may lack an entry.
     pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
-        let feed = self.feeds.entry(peer).or_insert(Feed {
+        let feed = self.feeds.entry(peer).or_insert(PeerCatchUp {
             from: None,
             batch: None,
             resume_at: Instant::ZERO,
@@ -88,7 +88,7 @@ impl CatchUp {
 
     /// Time at which the next feed may go on: after a failure it pauses.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
-        let waiting = |feed: &&Feed| feed.from.is_some() && feed.batch.is_none();
+        let waiting = |feed: &&PeerCatchUp| feed.from.is_some() && feed.batch.is_none();
         let feeds = self.feeds.iter().filter(|(peer, feed)| waiting(feed) && is_reachable(**peer));
         feeds.map(|(_, feed)| feed.resume_at).min()
     }

@@ -42,12 +42,12 @@ impl Coordinator {
         {
             // A batch counts as under way while the driver reads it.
             self.catch_up.started(now.at, peer, (from, 0, false), 1);
-            self.outputs.push_back(Output::Feed { peer, from });
+            self.outputs.push_back(Output::CatchUp { peer, from });
         }
     }
 
-    /// Takes the part of the log that [`Output::Feed`] asked for, and sends it to the peer.
-    pub fn fed(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
+    /// Takes the part of the log that [`Output::CatchUp`] asked for, and sends it to the peer.
+    pub fn on_log_read(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
         self.assert_drained();
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };

@@ -115,7 +115,7 @@ pub enum Output {
         mutation: Archive,
     },
     /// Read the sync log from this entry on for a peer, then call [`Coordinator::fed`].
-    Feed {
+    CatchUp {
         /// The peer that has missed writes.
         peer: NodeId,
         /// Sequence number of the first entry to read.

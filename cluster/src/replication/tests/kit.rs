@@ -208,7 +208,7 @@ impl Cluster {
                     node.log.push(mutation);
                     assert_eq!(node.log.len() as u64, sequence);
                 }
-                Output::Feed { peer, from } => {
+                Output::CatchUp { peer, from } => {
                     let from = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> = node.log[from..]
                         .iter()
@@ -218,7 +218,7 @@ impl Cluster {
                     let end = from + entries.len();
                     let is_last = end == node.log.len();
                     let slice = LogSlice { entries, next: end as u64 + 1, lost_count: 0, is_last };
-                    node.coordinator.fed(now, peer, &slice);
+                    node.coordinator.on_log_read(now, peer, &slice);
                 }
                 Output::Done { op, outcome } => {
                     let before = self.ends.insert((at, op), End::Done(outcome));

@@ -146,7 +146,7 @@ impl Script {
                     self.coordinator.computed(now, op, computed);
                 }
                 Output::Log { mutation, .. } => self.logged.push(mutation),
-                Output::Feed { peer, from } => {
+                Output::CatchUp { peer, from } => {
                     let at = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> =
                         self.logged[at..].iter().take(LogSlice::COUNT_MAX).collect();
@@ -154,7 +154,7 @@ impl Script {
                     let is_last = at + entries.len() == self.logged.len();
                     let entries = entries.into_iter().map(|it| AlignedVec::clone(it)).collect();
                     let slice = LogSlice { entries, next, lost_count: 0, is_last };
-                    self.coordinator.fed(now, peer, &slice);
+                    self.coordinator.on_log_read(now, peer, &slice);
                 }
                 Output::Done { op, outcome } => {
                     self.ends.insert(op, End::Done(outcome));

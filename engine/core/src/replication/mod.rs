@@ -615,9 +615,9 @@ impl Machine {
                 let given = self.log.push(&mutation);
                 assert_eq!(given.0, sequence, "the log and the coordinator count alike");
             }
-            Output::Feed { peer, from } => {
+            Output::CatchUp { peer, from } => {
                 let slice = self.reader.slice(from);
-                self.coordinator.fed(now, peer, &slice);
+                self.coordinator.on_log_read(now, peer, &slice);
             }
             Output::Done { op, outcome } => self.on_done(now, op, outcome),
         }
