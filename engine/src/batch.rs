@@ -12,7 +12,7 @@ use gridkv_core::job::{Access, Job};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard};
 use gridkv_core::shards::Shards;
-use gridkv_core::wait::{Done, Holds};
+use gridkv_core::wait::{Done, DurablePoints};
 
 use crate::handle::Handle;
 use crate::patience;
@@ -369,7 +369,7 @@ fn start_item(
     match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
         Some(Done { result, hold: None }) => return Some(result),
         Some(Done { result, hold: Some(hold) }) => {
-            state.core.finish(late(item, Some(result)), Holds::from([hold]))
+            state.core.finish(late(item, Some(result)), DurablePoints::from([hold]))
         }
         None => state.core.defer(late(item, None)),
     }

@@ -9,7 +9,7 @@ use gridkv_cluster::{Token, Version};
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use gridkv_core::wait::{Done, Hold};
+use gridkv_core::wait::{Done, DurablePoint};
 
 use crate::handle::Handle;
 use crate::runtime::tasks::{ShardAccess, Stopping};
@@ -323,7 +323,7 @@ impl Local {
         })
     }
 
-    async fn wait_for(&self, hold: Hold) -> Result<(), Error> {
+    async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
         self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await
     }
 }

@@ -15,7 +15,7 @@ use gridkv_storage::LogPosition;
 use crate::job::Job;
 use crate::locks::BranchId;
 use crate::reply_to::{Asker, Part};
-use crate::wait::{Hold, Holds};
+use crate::wait::{DurablePoint, DurablePoints};
 
 /// All answers that wait for one hold.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct HeldAnswers {
     /// The bytes of the reply parts, one after the other.
     bytes: Vec<u8>,
     /// Jobs, each with the other holds that it waits for.
-    pub(crate) jobs: Vec<(Box<dyn Job>, Holds)>,
+    pub(crate) jobs: Vec<(Box<dyn Job>, DurablePoints)>,
     pub(crate) branches: Vec<BranchId>,
 }
 
@@ -45,7 +45,7 @@ impl HeldAnswers {
 /// All held answers of one core.
 #[derive(Default)]
 pub(crate) struct CommitQueue {
-    batches: BTreeMap<Hold, HeldAnswers>,
+    batches: BTreeMap<DurablePoint, HeldAnswers>,
     /// Answers in them. Replies in the queues of connections are not counted.
     count: usize,
 }
@@ -61,7 +61,7 @@ impl CommitQueue {
     }
 
     /// Holds a part of a reply.
-    pub(crate) fn part(&mut self, hold: Hold, asker: Asker, part: Part, bytes: &[u8]) {
+    pub(crate) fn part(&mut self, hold: DurablePoint, asker: Asker, part: Part, bytes: &[u8]) {
         self.count += 1;
         let batch = self.batches.entry(hold).or_default();
         let len = u32::try_from(bytes.len()).expect("a reply is below 4 GiB");
@@ -71,28 +71,32 @@ impl CommitQueue {
 
     /// Holds the answer of a job until the first of `holds` is durable; the others are waited for
     /// after that.
-    pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: Holds) {
+    pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: DurablePoints) {
         let hold = holds.remove(0);
         self.count += 1;
         self.batches.entry(hold).or_default().jobs.push((job, holds));
     }
 
     /// Lets a transaction wait.
-    pub(crate) fn branch(&mut self, hold: Hold, id: BranchId) {
+    pub(crate) fn branch(&mut self, hold: DurablePoint, id: BranchId) {
         self.count += 1;
         self.batches.entry(hold).or_default().branches.push(id);
     }
 
     /// Notes that a connection's output begins with a held reply.
-    pub(crate) fn connection(&mut self, hold: Hold, id: u64) {
+    pub(crate) fn connection(&mut self, hold: DurablePoint, id: u64) {
         self.batches.entry(hold).or_default().connections.push(id);
     }
 
     /// Takes out the answers that wait for the lowest hold of `shard`, if that is at most
     /// `through`.
-    pub(crate) fn take(&mut self, shard: u16, through: LogPosition) -> Option<(Hold, HeldAnswers)> {
-        let first = Hold { shard, position: LogPosition(0) };
-        let last = Hold { shard, position: through };
+    pub(crate) fn take(
+        &mut self,
+        shard: u16,
+        through: LogPosition,
+    ) -> Option<(DurablePoint, HeldAnswers)> {
+        let first = DurablePoint { shard, position: LogPosition(0) };
+        let last = DurablePoint { shard, position: through };
         let hold = *self.batches.range(first..=last).next()?.0;
         let (hold, batch) = self.batches.remove_entry(&hold)?;
         self.count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
@@ -107,7 +111,7 @@ mod tests {
     #[test]
     fn what_is_held_is_taken_in_the_order_of_its_log_and_no_further() {
         let mut held = CommitQueue::default();
-        let hold = |shard, position| Hold { shard, position: LogPosition(position) };
+        let hold = |shard, position| DurablePoint { shard, position: LogPosition(position) };
         let asker = |id| Asker::Core { core: 1, id };
         for (number, at) in [(0, hold(1, 7)), (1, hold(1, 5)), (2, hold(0, 9)), (3, hold(1, 5))] {
             held.part(at, asker(number), Part::Reply, number.to_string().as_bytes());

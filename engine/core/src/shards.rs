@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use crate::account::Effort;
 use crate::error::Error;
 use crate::shard::{Shard, ShardOptions};
-use crate::wait::{Hold, HoldState, Holds, Wait, Waits};
+use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
 
 /// The layout of a node's shards over its cores: contiguous runs, as even as possible.
 #[derive(Clone, Copy, Debug)]
@@ -247,12 +247,12 @@ impl Shards {
     }
 
     /// The positions that must be durable before the result of the last job may be sent.
-    pub(crate) fn take_holds(&mut self) -> Holds {
+    pub(crate) fn take_holds(&mut self) -> DurablePoints {
         self.shards.iter_mut().filter_map(Shard::take_hold).collect()
     }
 
     /// The state of a hold, as of the last turn.
-    pub fn hold_state(&self, hold: Hold) -> HoldState {
+    pub fn hold_state(&self, hold: DurablePoint) -> HoldState {
         self.shards[usize::from(hold.shard - self.first)].hold_state(hold.position)
     }
 
@@ -283,7 +283,7 @@ impl Shards {
     }
 
     /// Holds the answer of the current job until `hold` is durable.
-    pub fn hold(&mut self, hold: Hold) {
+    pub fn hold(&mut self, hold: DurablePoint) {
         self.by_index(hold.shard).hold_until(hold.position);
     }
 

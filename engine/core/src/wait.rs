@@ -16,7 +16,7 @@ pub(crate) type Waits = SmallVec<[Wait; 1]>;
 
 /// A position that must be durable before an answer may leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Hold {
+pub struct DurablePoint {
     /// The shard, by its number in the node.
     pub(crate) shard: u16,
     pub(crate) position: LogPosition,
@@ -39,8 +39,8 @@ pub struct Done<T> {
     /// The value that the work has returned.
     pub result: T,
     /// No client may hear of the result before this is durable.
-    pub hold: Option<Hold>,
+    pub hold: Option<DurablePoint>,
 }
 
 /// The holds of one answer.
-pub type Holds = SmallVec<[Hold; 1]>;
+pub type DurablePoints = SmallVec<[DurablePoint; 1]>;

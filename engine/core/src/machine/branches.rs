@@ -22,7 +22,7 @@ use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
     Execution, Participants, Report, TransactionId, TransactionStep,
 };
-use crate::wait::{Holds, Wait, Waits};
+use crate::wait::{DurablePoints, Wait, Waits};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
@@ -49,7 +49,7 @@ struct Branch {
     awaited_count: usize,
     /// They keep the records in memory that were read for it.
     tickets: Vec<Wait>,
-    holds: Holds,
+    holds: DurablePoints,
     failure: Option<Failure>,
 }
 
@@ -125,7 +125,7 @@ impl Core {
             // The gate.
             awaited_count: 1,
             tickets: Vec::new(),
-            holds: Holds::new(),
+            holds: DurablePoints::new(),
             failure: None,
         };
         self.branches.all.insert(id, Box::new(branch));

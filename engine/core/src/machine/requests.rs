@@ -16,7 +16,7 @@ use crate::replication::Incoming;
 use crate::reply_to::{Asker, Part, Waiter};
 use crate::request::{About, Request};
 use crate::shard::Shard;
-use crate::wait::{Done, Hold, HoldState, Holds};
+use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
 
 impl Core {
     /// Runs the part of a request for one key, whichever core or node has to. If that is possible at once, the answer is
@@ -108,7 +108,7 @@ impl Core {
     }
 
     /// Returns `None` when the job has to be run again.
-    fn run_job(&mut self, job: &mut dyn Job) -> Option<Holds> {
+    fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
         job.run(&mut self.shards);
         if !job.can_wait() {
             self.shards.forget_waits();
@@ -213,16 +213,16 @@ impl Core {
     }
 
     /// Asks for [`CoreOutput::Decided`], for a connection that keeps a held reply in its own queue.
-    pub fn hold_connection(&mut self, hold: Hold, connection: u64) {
+    pub fn hold_connection(&mut self, hold: DurablePoint, connection: u64) {
         self.commit_queue.connection(hold, connection);
     }
 
     /// Finishes a job that has run, once `holds` are durable. If there are any, that happens in a later call.
-    pub fn finish(&mut self, job: Box<dyn Job>, holds: Holds) {
+    pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
         if holds.is_empty() { job.finish(Ok(())) } else { self.commit_queue.job(job, holds) }
     }
 
-    pub(super) fn release(&mut self, hold: Hold, answers: HeldAnswers) {
+    pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldAnswers) {
         let state = self.shards.hold_state(hold);
         assert_ne!(state, HoldState::Waiting, "answers are released when their log is decided");
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::wait::{Hold, HoldState};
+use crate::wait::{DurablePoint, HoldState};
 
 /// Consecutive replies that wait for the same hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ struct Mark<H> {
     start: usize,
     end: usize,
     reply_count: usize,
-    hold: Hold,
+    hold: DurablePoint,
     held: H,
 }
 
@@ -35,13 +35,13 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
         self.marks.is_empty()
     }
 
-    pub(super) fn first(&self) -> Option<Hold> {
+    pub(super) fn first(&self) -> Option<DurablePoint> {
         self.marks.front().map(|mark| mark.hold)
     }
 
     /// Marks a reply that follows all others.
     #[inline]
-    pub(super) fn add(&mut self, start: usize, end: usize, hold: Hold, held: H) {
+    pub(super) fn add(&mut self, start: usize, end: usize, hold: DurablePoint, held: H) {
         assert!(start < end);
         match self.marks.back_mut() {
             Some(last) if last.hold == hold && last.held == held && last.end == start => {
@@ -69,7 +69,7 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
     pub(super) fn settle(
         &mut self,
         output: &mut Vec<u8>,
-        hold_state: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(DurablePoint) -> HoldState,
         lost: impl Fn() -> Vec<u8>,
         mut leave: impl FnMut(H, usize),
     ) -> usize {

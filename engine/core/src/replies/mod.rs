@@ -29,7 +29,7 @@ use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
-use crate::wait::{Hold, HoldState};
+use crate::wait::{DurablePoint, HoldState};
 
 /// How the answers to the parts of a request become its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Holds the reply that was just written to the [`Replies::buffer`], from `start` on.
-    pub fn hold(&mut self, start: usize, hold: Hold, held: H) {
+    pub fn hold(&mut self, start: usize, hold: DurablePoint, held: H) {
         let (bytes, marks) = match self.slots.back_mut() {
             None => (&self.output, &mut self.marks),
             Some(Slot::Ready(bytes, marks)) => (&*bytes, marks),
@@ -368,7 +368,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     #[inline]
     pub fn take_output(
         &mut self,
-        hold_state: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(DurablePoint) -> HoldState,
         leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
         let output = self.take_ready(hold_state, leave);
@@ -379,7 +379,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     #[inline]
     fn take_ready(
         &mut self,
-        hold_state: impl Fn(Hold) -> HoldState,
+        hold_state: impl Fn(DurablePoint) -> HoldState,
         leave: impl FnMut(H, usize),
     ) -> Vec<u8> {
         if self.marks.is_empty() {
@@ -401,7 +401,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// The hold at the start of the output, if there is one.
-    pub fn first_hold(&self) -> Option<Hold> {
+    pub fn first_hold(&self) -> Option<DurablePoint> {
         self.marks.first()
     }
 
@@ -503,12 +503,12 @@ mod tests {
         let start = replies.buffer().len();
         replies.buffer().extend_from_slice(text.as_bytes());
         let held = 0;
-        replies.hold(start, Hold { shard: 0, position: LogPosition(position) }, held);
+        replies.hold(start, DurablePoint { shard: 0, position: LogPosition(position) }, held);
     }
 
     /// The output that leaves when the log is durable up to `position`.
     fn durable(replies: &mut Replies, position: u64) -> String {
-        let hold_state = |hold: Hold| match hold.position.0 <= position {
+        let hold_state = |hold: DurablePoint| match hold.position.0 <= position {
             true => HoldState::Durable,
             false => HoldState::Waiting,
         };
@@ -555,7 +555,7 @@ mod tests {
         held(&mut replies, "+OK\r\n", 2);
         held(&mut replies, "+OK\r\n", 2);
         replies.buffer().extend_from_slice(b"$1\r\nx\r\n");
-        let hold_state = |hold: Hold| match hold.position.0 {
+        let hold_state = |hold: DurablePoint| match hold.position.0 {
             1 => HoldState::Durable,
             _ => HoldState::Lost,
         };

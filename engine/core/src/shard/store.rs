@@ -14,7 +14,7 @@ use gridkv_storage::{
 use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::Effort;
 use crate::error::Error;
-use crate::wait::{Done, Hold, HoldState, Wait, Waits};
+use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 
 /// Keys that a call may lack at the same time. It asks for further ones when it is run again.
 const LACKED_COUNT_MAX: usize = 16 << 10;
@@ -507,8 +507,8 @@ impl Shard {
 
     /// The position that must be durable before the answer to the last call may leave.
     #[inline]
-    pub(crate) fn take_hold(&mut self) -> Option<Hold> {
-        self.hold.take().map(|position| Hold { shard: self.index, position })
+    pub(crate) fn take_hold(&mut self) -> Option<DurablePoint> {
+        self.hold.take().map(|position| DurablePoint { shard: self.index, position })
     }
 
     /// What the last call waits for; empty if it has ended. Otherwise it has changed nothing, and must be run again.

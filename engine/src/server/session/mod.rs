@@ -30,7 +30,7 @@ use gridkv_core::replies::{Complete, Replies};
 use gridkv_core::reply_to::Part;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
-use gridkv_core::wait::Hold;
+use gridkv_core::wait::DurablePoint;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
@@ -144,7 +144,7 @@ pub(crate) struct Session {
     pub(super) output_moved_at: Instant,
     pub(super) replies: Replies<Begun, Held>,
     /// The hold that its output waits for, as registered with the core.
-    pub(super) held_for: Option<Hold>,
+    pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
     piecewise: Option<Box<Piecewise>>,
     /// The remaining requests of a block, and whether one of these is being served.

@@ -11,7 +11,7 @@ use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Asker, Part, Waiter};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Arguments, Reply};
-use gridkv_core::wait::{Done, Hold};
+use gridkv_core::wait::{Done, DurablePoint};
 use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
@@ -232,7 +232,7 @@ impl Session {
         state: &mut CoreState,
         before: usize,
         part: Part,
-        hold: Option<Hold>,
+        hold: Option<DurablePoint>,
     ) {
         if part == Part::Failed {
             let out = self.replies.buffer();

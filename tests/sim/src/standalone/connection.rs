@@ -16,7 +16,7 @@ use gridkv_core::reply_to::{Asker, Part, Waiter};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use gridkv_core::transaction::{Transaction, Watch};
-use gridkv_core::wait::Hold;
+use gridkv_core::wait::DurablePoint;
 
 use super::SharedNode;
 use super::node::{Letter, Node, Socket};
@@ -126,7 +126,10 @@ impl Connection {
     }
 
     /// `begin` writes a reply and returns its hold, or returns `None` if the reply comes later.
-    fn send(&self, begin: impl FnOnce(&mut Node, Waiter, &mut Vec<u8>) -> Option<Option<Hold>>) {
+    fn send(
+        &self,
+        begin: impl FnOnce(&mut Node, Waiter, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
+    ) {
         let (node, mut out) = (&mut *self.node(), Vec::new());
         let sequence = node.socket(self.id).replies.next_sequence();
         let before = node.socket(self.id).replies.buffer().len();
