@@ -127,7 +127,7 @@ fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<Block
             continue;
         }
         let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
-        let can_run = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Joint(..));
+        let can_run = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(..));
         let is_block = command.name == "gridkv|block";
         if !can_run || is_block || !command.takes(request.len()) {
             return Err(Failure::Syntax);

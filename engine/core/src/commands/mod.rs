@@ -6,7 +6,7 @@
 //! | [`Run::Each`] | once a key, each on the core that owns it | DEL, EXISTS, MGET, MSET |
 //! | [`Run::Session`] | at once, on the client's own core | PING, HELLO, CLIENT ID |
 //! | [`Run::Task`] | as a task, in steps; its client waits, others do not | SCAN, INFO |
-//! | [`Run::Joint`] | as one with all of its keys: a [`transaction`](crate::transaction) | RENAME, EVAL |
+//! | [`Run::MultiKey`] | as one with all of its keys: a [`transaction`](crate::transaction) | RENAME, EVAL |
 //!
 //! # Atomicity
 //!
@@ -61,7 +61,7 @@ impl Keys {
 pub(crate) type RunKey = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
 
 /// A command on several keys that runs as one.
-pub(crate) type RunJoint = fn(&mut Bench<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
+pub(crate) type RunMultiKey = fn(&mut Bench<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
 
 #[derive(Clone, Copy)]
 /// Where and how a command runs.
@@ -76,7 +76,7 @@ pub enum Run {
     Task,
     /// The command runs as one on the records of its keys; if these have copies on other nodes, it runs as a
     /// task.
-    Joint(RunJoint),
+    MultiKey(RunMultiKey),
     /// Runs the requests that the client has queued.
     Exec,
     /// Begins or ends a subscription to changes of keys.

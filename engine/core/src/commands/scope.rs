@@ -218,7 +218,7 @@ pub(crate) fn run_request(
             run_part(command, (bench, token), words, protocol, out)?;
         }
         Run::Each(each) => return run_each(command, each, words, bench, protocol, out),
-        Run::Joint(run) => {
+        Run::MultiKey(run) => {
             let outer = bench.script;
             bench.script = if command.is_script() { Some(command) } else { outer };
             let result = run(bench, words, &mut Reply::new(out, protocol));

@@ -150,7 +150,7 @@ mod tests {
         for (command, handler) in table::all().iter().zip(by_place()) {
             let is_right = match command.run {
                 Run::Container | Run::Session => matches!(handler, Some(Session(_))),
-                Run::Task | Run::Joint(_) => matches!(handler, Some(Handler::Task(..))),
+                Run::Task | Run::MultiKey(_) => matches!(handler, Some(Handler::Task(..))),
                 _ => handler.is_none(),
             };
             assert!(is_right, "{command:?}");

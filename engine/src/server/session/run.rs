@@ -88,7 +88,7 @@ impl Session {
                 self.unsubscribe(state, arguments, are_patterns);
             }
             Run::Digest => unreachable!("it was replaced by its script"),
-            Run::Joint(_) => self.run_atomic(state, command, arguments),
+            Run::MultiKey(_) => self.run_atomic(state, command, arguments),
         }
     }
 

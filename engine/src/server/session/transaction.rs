@@ -193,7 +193,7 @@ impl Session {
     /// Runs a transaction as one, or in steps if that is not possible.
     fn run_block(&mut self, state: &mut CoreState, mut block: Transaction) {
         // A request without keys can be answered by any node.
-        if (state.is_replicated() && block.keys().next().is_some()) || !block.is_joint() {
+        if (state.is_replicated() && block.keys().next().is_some()) || !block.is_multi_key() {
             return self.run_apart(state, block);
         }
         block.rights = self.rights();
@@ -235,7 +235,7 @@ impl Session {
         if !block.is_multi() {
             return self.run_handler(state, block.command(0), &block.words(0));
         }
-        let refusal = if !block.watches.is_empty() && !block.is_joint() {
+        let refusal = if !block.watches.is_empty() && !block.is_multi_key() {
             "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
         } else if !block.watches.is_empty() {
             "WATCH holds in a cluster only for a block on the one key that is watched"
@@ -267,7 +267,7 @@ impl Session {
 
 /// The only key of a block, if there is just one. A watched key must be the same.
 fn only_key(block: &Transaction) -> Option<&[u8]> {
-    if !block.is_joint() {
+    if !block.is_multi_key() {
         return None;
     }
     let mut keys = block.keys().map(|(key, _)| key);

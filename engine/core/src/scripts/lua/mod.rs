@@ -283,7 +283,7 @@ fn ask(
     }
     let command = command_of(name, || words.get(1).copied());
     let command: &'static Command = command
-        .filter(|command| matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Joint(..)))
+        .filter(|command| matches!(command.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(..)))
         .filter(|command| !matches!(command.name, "eval" | "eval_ro" | "gridkv|block"))
         .ok_or_else(|| Failure::text("ERR Unknown Redis command called from script"))?;
     if access == Access::Read && command.has(Flag::Write) {
