@@ -110,8 +110,8 @@ impl<'s> Bench<'s> {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         let saved: SmallVec<[Saved; 2]> = match &mut self.place {
-            Place::Core(shards) => shards.iter_mut().map(Shard::save_aside).collect(),
-            Place::Shard(shard) => smallvec::smallvec![shard.save_aside()],
+            Place::Core(shards) => shards.iter_mut().map(Shard::save_overlay).collect(),
+            Place::Shard(shard) => smallvec::smallvec![shard.save_overlay()],
         };
         let result = work(self);
         let end = |(shard, saved): (&mut Shard, Saved)| shard.end_saved(saved, result.is_ok());

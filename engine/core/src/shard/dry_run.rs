@@ -10,7 +10,7 @@ use gridkv_cluster::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Version, WallTime};
 use gridkv_storage::Record;
 
-use super::{Aside, Key, Shard};
+use super::{Key, Overlay, Shard};
 use crate::error::Error;
 
 /// The effect of a staged command.
@@ -85,13 +85,13 @@ impl Stage {
 impl Shard {
     /// Stages the next command.
     pub(crate) fn set_stage(&mut self, stage: Stage) {
-        assert!(self.aside.is_none(), "one command at a time");
-        self.aside = Some(Aside::Stage(Box::new(stage)));
+        assert!(self.overlay.is_none(), "one command at a time");
+        self.overlay = Some(Overlay::Stage(Box::new(stage)));
     }
 
     /// Ends the stage, and returns the effect of the command.
     pub(crate) fn take_stage(&mut self) -> Staged {
-        let Some(Aside::Stage(stage)) = self.aside.take() else {
+        let Some(Overlay::Stage(stage)) = self.overlay.take() else {
             unreachable!("a command was staged")
         };
         // The command has waited for nothing in the store.
@@ -100,41 +100,41 @@ impl Shard {
     }
 
     /// Saves the writes that were kept aside so far, until [`Shard::end_saved`].
-    pub(crate) fn save_aside(&mut self) -> Saved {
-        match &mut self.aside {
+    pub(crate) fn save_overlay(&mut self) -> Saved {
+        match &mut self.overlay {
             None => Saved::Nothing,
-            Some(Aside::Stage(stage)) => Saved::Stage(stage.staged.clone()),
-            Some(Aside::Block(block)) => Saved::Block(block.mark()),
+            Some(Overlay::Stage(stage)) => Saved::Stage(stage.staged.clone()),
+            Some(Overlay::Block(block)) => Saved::Block(block.mark()),
         }
     }
 
     /// Keeps the writes that were kept aside after `saved`, or drops them.
     pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
-        match (&mut self.aside, saved) {
-            (Some(Aside::Block(block)), Saved::Block(_)) if keeps => block.keep(),
-            (Some(Aside::Block(block)), Saved::Block(mark)) => block.take_back(mark),
+        match (&mut self.overlay, saved) {
+            (Some(Overlay::Block(block)), Saved::Block(_)) if keeps => block.keep(),
+            (Some(Overlay::Block(block)), Saved::Block(mark)) => block.take_back(mark),
             // The requested record must still be fetched.
-            (Some(Aside::Stage(stage)), _) if matches!(stage.staged, Staged::WantsRecord) => {}
-            (Some(Aside::Stage(stage)), Saved::Stage(staged)) if !keeps => stage.staged = staged,
+            (Some(Overlay::Stage(stage)), _) if matches!(stage.staged, Staged::WantsRecord) => {}
+            (Some(Overlay::Stage(stage)), Saved::Stage(staged)) if !keeps => stage.staged = staged,
             _ => {}
         }
     }
 
     /// Whether the record of a key is kept aside, rather than in the store.
     #[inline]
-    pub(super) fn is_aside(&self, key: &[u8]) -> bool {
-        match &self.aside {
+    pub(super) fn is_in_overlay(&self, key: &[u8]) -> bool {
+        match &self.overlay {
             None => false,
-            Some(Aside::Stage(_)) => true,
-            Some(Aside::Block(block)) => block.has(key),
+            Some(Overlay::Stage(_)) => true,
+            Some(Overlay::Block(block)) => block.has(key),
         }
     }
 
-    /// Reads the record of a key that [`Shard::is_aside`].
-    pub(super) fn read_aside(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
-        let record = match &mut self.aside {
-            Some(Aside::Stage(stage)) => stage.read()?,
-            Some(Aside::Block(block)) => block.read(key),
+    /// Reads the record of a key that [`Shard::is_in_overlay`].
+    pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
+        let record = match &mut self.overlay {
+            Some(Overlay::Stage(stage)) => stage.read()?,
+            Some(Overlay::Block(block)) => block.read(key),
             None => unreachable!("it was just looked at"),
         };
         self.effort.add(record.map_or(0, |record| record.value.len()));
@@ -142,23 +142,23 @@ impl Shard {
     }
 
     pub(crate) fn is_staged(&self) -> bool {
-        matches!(self.aside, Some(Aside::Stage(_)))
+        matches!(self.overlay, Some(Overlay::Stage(_)))
     }
 
     /// Keeps a write aside. Returns whether it replaces a value, where that is known.
     #[cold]
-    pub(super) fn write_aside(
+    pub(super) fn write_overlay(
         &mut self,
         key: Key<'_>,
         value: Option<&[u8]>,
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
-        if let Some(Aside::Stage(stage)) = &mut self.aside {
+        if let Some(Overlay::Stage(stage)) = &mut self.overlay {
             return Ok(stage.write(key.bytes, value, expires_at));
         }
         let replaced = self.has(key)?;
         let version = self.clock.tick(self.now);
-        let Some(Aside::Block(block)) = &mut self.aside else {
+        let Some(Overlay::Block(block)) = &mut self.overlay else {
             unreachable!("it was just looked at")
         };
         block.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
@@ -166,8 +166,8 @@ impl Shard {
     }
 
     pub(super) fn staged_version(&self) -> Option<Version> {
-        match &self.aside {
-            Some(Aside::Stage(stage)) => Some(stage.version),
+        match &self.overlay {
+            Some(Overlay::Stage(stage)) => Some(stage.version),
             _ => None,
         }
     }

@@ -134,7 +134,7 @@ impl From<Record<'_>> for Versioned {
 }
 
 /// Where the writes of commands are kept, if not in the store.
-enum Aside {
+enum Overlay {
     /// A command is run to find out what it would do.
     Stage(Box<dry_run::Stage>),
     /// Several commands are applied as one.
@@ -180,7 +180,7 @@ pub struct Shard {
     /// The position that must be durable before the answer to the current call may leave.
     hold: Option<LogPosition>,
     /// Where the current command writes, if not to the store.
-    aside: Option<Aside>,
+    overlay: Option<Overlay>,
     /// Whether values on disk are read at once, and the values read so far.
     reads_now: bool,
     brought_in: Vec<Ticket>,
@@ -248,7 +248,7 @@ impl Shard {
             is_blocked: false,
             lacks: Lacks::default(),
             hold: None,
-            aside: None,
+            overlay: None,
             reads_now: false,
             brought_in: Vec::new(),
             replicated: Replicated::new(storage, durability),
@@ -405,7 +405,7 @@ impl Shard {
         } else if self.is_staged() {
             // Looking for the old value would make it an agreed change, whatever level the client has asked for.
             self.check_sizes(key, value)?;
-            self.write_aside(key, None, None)?;
+            self.write_overlay(key, None, None)?;
         } else {
             self.remove(key)?;
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 use gridkv_storage::Record;
 
-use super::{Aside, Shard, Versioned};
+use super::{Overlay, Shard, Versioned};
 use crate::error::Error;
 
 /// A key with its record, whichever shard owns it.
@@ -152,12 +152,14 @@ impl Shard {
     }
 
     fn resume_block(&mut self, block: Block) {
-        assert!(self.aside.is_none(), "one block at a time");
-        self.aside = Some(Aside::Block(block));
+        assert!(self.overlay.is_none(), "one block at a time");
+        self.overlay = Some(Overlay::Block(block));
     }
 
     fn suspend_block(&mut self) -> Block {
-        let Some(Aside::Block(block)) = self.aside.take() else { unreachable!("it was put there") };
+        let Some(Overlay::Block(block)) = self.overlay.take() else {
+            unreachable!("it was put there")
+        };
         block
     }
 
@@ -204,8 +206,8 @@ impl Shard {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        if self.aside.is_some() {
-            let before = self.save_aside();
+        if self.overlay.is_some() {
+            let before = self.save_overlay();
             let result = work(self);
             self.end_saved(before, result.is_ok());
             return result;

@@ -58,8 +58,8 @@ impl Shard {
     /// The record of `key`. Counts as a use of the key.
     #[inline]
     pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        if self.is_aside(key.bytes) {
-            return self.read_aside(key.bytes);
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes);
         }
         if self.has_log {
             self.prepare(key)?;
@@ -77,8 +77,8 @@ impl Shard {
     /// The record of `key`. Does not count as a use.
     #[inline]
     pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        if self.is_aside(key.bytes) {
-            return self.read_aside(key.bytes);
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes);
         }
         if self.has_log {
             self.prepare(key)?;
@@ -95,8 +95,8 @@ impl Shard {
 
     /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
     pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        if self.is_aside(key.bytes) {
-            return self.read_aside(key.bytes).map(|record| record.is_some());
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for(key);
@@ -110,8 +110,8 @@ impl Shard {
     /// Whether the key has a value, which may stay on disk. Does not count as a use.
     #[inline]
     pub(crate) fn has(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        if self.is_aside(key.bytes) {
-            return self.read_aside(key.bytes).map(|record| record.is_some());
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for(key);
@@ -167,8 +167,8 @@ impl Shard {
 
     /// The version of the key's value, which may stay on disk. Does not count as a use.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>, Error> {
-        if self.is_aside(key.bytes) {
-            return self.read_aside(key.bytes).map(|found| found.map(|record| record.version));
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes).map(|found| found.map(|record| record.version));
         }
         if !self.has(key)? {
             return Ok(None);
@@ -265,8 +265,8 @@ impl Shard {
         value: Option<&[u8]>,
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
-        if self.aside.is_some() {
-            return self.write_aside(key, value, expires_at);
+        if self.overlay.is_some() {
+            return self.write_overlay(key, value, expires_at);
         }
         if self.has_log {
             self.ask_disk(key)?;
@@ -536,7 +536,7 @@ impl Shard {
 
     /// Cleans up after a panic of a call: its writes are dropped, and it waits for nothing.
     pub fn abandon(&mut self) {
-        self.aside = None;
+        self.overlay = None;
         self.write_durability = self.durability;
         self.hold = None;
         self.reading_ends();
