@@ -129,21 +129,21 @@ impl Shards {
     /// # Errors
     ///
     /// The errors of `work`, and those of [`Shard::set`].
-    pub(crate) fn in_block<T>(
+    pub(crate) fn in_transaction<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.shards.iter_mut().for_each(Shard::open_block);
+        self.shards.iter_mut().for_each(Shard::open_write_set);
         let mut result = work(self);
         for shard in &mut self.shards {
             if result.is_ok()
-                && let Err(error) = shard.admit_block()
+                && let Err(error) = shard.admit_write_set()
             {
                 result = Err(error);
             }
         }
         let applies = result.is_ok();
-        self.shards.iter_mut().for_each(|shard| shard.close_block(applies));
+        self.shards.iter_mut().for_each(|shard| shard.close_write_set(applies));
         result
     }
 

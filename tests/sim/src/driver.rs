@@ -21,7 +21,7 @@ use gridkv_cluster::{
 use gridkv_core::acl::User;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{Command, key_block};
+use gridkv_core::commands::{Command, key_transaction};
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
 use gridkv_core::forward;
@@ -573,7 +573,7 @@ fn wrap(tag: u64, command: &'static Command, words: &[&[u8]]) -> Vec<Vec<u8>> {
         }
         _ => return words.iter().map(|word| word.to_vec()).collect(),
     };
-    key_block::words_of(&transaction, words[1], &User::first(None))
+    key_transaction::words_of(&transaction, words[1], &User::first(None))
 }
 
 fn replied(waiter: Waiter, part: Part, bytes: Vec<u8>) -> Effect {

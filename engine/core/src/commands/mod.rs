@@ -19,7 +19,7 @@ pub(crate) mod conditional;
 pub(crate) mod dumps;
 pub(crate) mod each;
 pub mod failure;
-pub mod key_block;
+pub mod key_transaction;
 pub mod key_use;
 pub(crate) mod keys;
 pub mod multi_key;

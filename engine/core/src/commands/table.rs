@@ -7,8 +7,8 @@ use super::key_use::{
     RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
 };
 use super::{
-    Command, Each, Flag, Keys, Run, bits, conditional, dumps, each, key_block, keys, multi_key,
-    strings,
+    Command, Each, Flag, Keys, Run, bits, conditional, dumps, each, key_transaction, keys,
+    multi_key, strings,
 };
 use crate::scripts;
 
@@ -277,7 +277,7 @@ pub static ALL: &[Command] = &[
         "A container for commands that Redis does not have.")),
     command(("gridkv|bigkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Returns the largest keys that were asked for.")),
-    on(UPDATES, ("gridkv|block", -6, (2, 2, 1), INTERNAL, "server", "1.0.0", Run::Key(key_block::run_on_key),
+    on(UPDATES, ("gridkv|block", -6, (2, 2, 1), INTERNAL, "server", "1.0.0", Run::Key(key_transaction::run_on_key),
         "Runs requests on a key as one: nodes of a cluster ask this of each other.")),
     command(("gridkv|consistency", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for.")),

@@ -143,7 +143,7 @@ impl Core {
         let result = if access == Access::Read {
             work(&mut self.shards)
         } else {
-            self.shards.in_block(work)
+            self.shards.in_transaction(work)
         };
         self.shards.forget_waits();
         let hold = self.shards.take_holds().pop();

@@ -30,7 +30,7 @@ pub(crate) enum Saved {
     /// A copy.
     Stage(Staged),
     /// A mark in the block.
-    Block(usize),
+    WriteSet(usize),
 }
 
 /// The stage of one command.
@@ -104,15 +104,15 @@ impl Shard {
         match &mut self.overlay {
             None => Saved::Nothing,
             Some(Overlay::Stage(stage)) => Saved::Stage(stage.staged.clone()),
-            Some(Overlay::Block(block)) => Saved::Block(block.mark()),
+            Some(Overlay::WriteSet(writes)) => Saved::WriteSet(writes.mark()),
         }
     }
 
     /// Keeps the writes that were kept aside after `saved`, or drops them.
     pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
         match (&mut self.overlay, saved) {
-            (Some(Overlay::Block(block)), Saved::Block(_)) if keeps => block.keep(),
-            (Some(Overlay::Block(block)), Saved::Block(mark)) => block.take_back(mark),
+            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(_)) if keeps => writes.keep(),
+            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(mark)) => writes.take_back(mark),
             // The requested record must still be fetched.
             (Some(Overlay::Stage(stage)), _) if matches!(stage.staged, Staged::WantsRecord) => {}
             (Some(Overlay::Stage(stage)), Saved::Stage(staged)) if !keeps => stage.staged = staged,
@@ -126,7 +126,7 @@ impl Shard {
         match &self.overlay {
             None => false,
             Some(Overlay::Stage(_)) => true,
-            Some(Overlay::Block(block)) => block.has(key),
+            Some(Overlay::WriteSet(writes)) => writes.has(key),
         }
     }
 
@@ -134,7 +134,7 @@ impl Shard {
     pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
         let record = match &mut self.overlay {
             Some(Overlay::Stage(stage)) => stage.read()?,
-            Some(Overlay::Block(block)) => block.read(key),
+            Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("it was just looked at"),
         };
         self.effort.add(record.map_or(0, |record| record.value.len()));
@@ -158,10 +158,10 @@ impl Shard {
         }
         let replaced = self.has(key)?;
         let version = self.clock.tick(self.now);
-        let Some(Overlay::Block(block)) = &mut self.overlay else {
+        let Some(Overlay::WriteSet(writes)) = &mut self.overlay else {
             unreachable!("it was just looked at")
         };
-        block.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
+        writes.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
         Ok(replaced)
     }
 

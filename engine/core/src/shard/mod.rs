@@ -138,7 +138,7 @@ enum Overlay {
     /// A command is run to find out what it would do.
     Stage(Box<dry_run::Stage>),
     /// Several commands are applied as one.
-    Block(overlay::Block),
+    WriteSet(overlay::WriteSet),
 }
 
 /// A range of tokens and its store. Not `Send`: it stays on its core.

@@ -36,9 +36,9 @@ pub struct Written {
 
 /// The writes of a block to one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Block {
+pub(crate) struct WriteSet {
     writes: BTreeMap<Vec<u8>, Write>,
-    /// What was replaced since the first of the marks that are set: see [`Block::mark`].
+    /// What was replaced since the first of the marks that are set: see [`WriteSet::mark`].
     replaced: Vec<(Vec<u8>, Option<Write>)>,
     mark_count: usize,
 }
@@ -54,7 +54,7 @@ struct Write {
     expires_at: Option<WallTime>,
 }
 
-impl Block {
+impl WriteSet {
     /// A block that has read these records.
     pub(crate) fn of(found: impl IntoIterator<Item = Found>) -> Self {
         let read = |Found { key, token, record }| {
@@ -78,7 +78,7 @@ impl Block {
     }
 
     /// Marks the writes so far: later ones can be taken back, at the cost of what they replace. Each mark ends with
-    /// [`Block::keep`] or [`Block::take_back`], the latest first.
+    /// [`WriteSet::keep`] or [`WriteSet::take_back`], the latest first.
     pub(super) fn mark(&mut self) -> usize {
         self.mark_count += 1;
         self.replaced.len()
@@ -142,25 +142,25 @@ impl Shard {
     /// Runs `work` on a block that was begun before, and leaves it unwritten.
     pub(crate) fn with_block<T>(
         &mut self,
-        block: &mut Block,
+        writes: &mut WriteSet,
         work: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        self.resume_block(std::mem::take(block));
+        self.resume_write_set(std::mem::take(writes));
         let result = work(self);
-        *block = self.suspend_block();
+        *writes = self.suspend_write_set();
         result
     }
 
-    fn resume_block(&mut self, block: Block) {
+    fn resume_write_set(&mut self, writes: WriteSet) {
         assert!(self.overlay.is_none(), "one block at a time");
-        self.overlay = Some(Overlay::Block(block));
+        self.overlay = Some(Overlay::WriteSet(writes));
     }
 
-    fn suspend_block(&mut self) -> Block {
-        let Some(Overlay::Block(block)) = self.overlay.take() else {
+    fn suspend_write_set(&mut self) -> WriteSet {
+        let Some(Overlay::WriteSet(writes)) = self.overlay.take() else {
             unreachable!("it was put there")
         };
-        block
+        writes
     }
 
     /// Gives new versions to those of `writes` that belong to this shard.
@@ -212,19 +212,19 @@ impl Shard {
             self.end_saved(before, result.is_ok());
             return result;
         }
-        self.open_block();
+        self.open_write_set();
         let result = work(self).and_then(|result| {
-            self.admit_block()?;
+            self.admit_write_set()?;
             Ok(result)
         });
         // If a value was missing, `work` is run again from its start, whatever it has returned.
-        self.close_block(result.is_ok() && (self.reads_now || !self.lacks_something()));
+        self.close_write_set(result.is_ok() && (self.reads_now || !self.lacks_something()));
         result
     }
 
     /// Begins to keep writes aside.
-    pub(crate) fn open_block(&mut self) {
-        self.resume_block(Block::default());
+    pub(crate) fn open_write_set(&mut self) {
+        self.resume_write_set(WriteSet::default());
     }
 
     /// Checks that the writes of the block can be applied now.
@@ -232,18 +232,18 @@ impl Shard {
     /// # Errors
     ///
     /// As [`Shard::write`]; [`Error::Busy`] if the block must be run again.
-    pub(crate) fn admit_block(&mut self) -> Result<(), Error> {
-        let block = self.suspend_block();
-        let admitted = self.admit(&block.mutations());
-        self.resume_block(block);
+    pub(crate) fn admit_write_set(&mut self) -> Result<(), Error> {
+        let writes = self.suspend_write_set();
+        let admitted = self.admit(&writes.mutations());
+        self.resume_write_set(writes);
         admitted
     }
 
     /// Applies the writes of the block, which were just admitted, or drops them.
-    pub(crate) fn close_block(&mut self, applies: bool) {
-        let block = self.suspend_block();
+    pub(crate) fn close_write_set(&mut self, applies: bool) {
+        let writes = self.suspend_write_set();
         if applies {
-            self.apply_all(&block.mutations());
+            self.apply_all(&writes.mutations());
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::commands::scope::{Bench, PART_TIME};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
-use crate::shard::overlay::{Block, Found};
+use crate::shard::overlay::{Found, WriteSet};
 use crate::shard::{Key, Shard, Versioned};
 use crate::shards::Shards;
 
@@ -86,7 +86,7 @@ pub(crate) struct Execution {
     /// In the order of tokens, and so of cores. They move into the overlay when it runs.
     keys: Vec<WantedKey>,
     value_bytes: usize,
-    overlay: Option<Block>,
+    overlay: Option<WriteSet>,
     /// The latest time at which a record was copied: all expiries are judged by it.
     now: WallTime,
 }
@@ -212,7 +212,7 @@ impl Execution {
         let shard = shards.iter_mut().next().expect("the core of a key has a shard");
         let mut overlay = self.overlay.take().unwrap_or_else(|| {
             self.now = self.now.max(shard.now());
-            Block::of(self.keys.drain(..).map(|WantedKey { mut found, .. }| {
+            WriteSet::of(self.keys.drain(..).map(|WantedKey { mut found, .. }| {
                 found.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
                 found
             }))

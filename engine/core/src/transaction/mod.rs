@@ -7,7 +7,7 @@
 //!   lock and copy, core by core -> run once on the copies -> write and unlock, all cores at once -> reply
 //! ```
 //!
-//! In a cluster only a transaction on one key runs as one: see [`key_block`](super::commands::key_block).
+//! In a cluster only a transaction on one key runs as one: see [`key_transaction`](super::commands::key_transaction).
 //!
 //! # Invariants
 //!
@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply, encode_command};
 use crate::shard::Shard;
-use crate::shard::overlay::{Block, Found, Written};
+use crate::shard::overlay::{Found, WriteSet, Written};
 
 /// The words of a request, starting with its name.
 pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
@@ -232,7 +232,7 @@ impl Transaction {
         shard: &mut Shard,
         copies: Vec<Found>,
     ) -> Result<(Vec<u8>, Vec<Written>), Error> {
-        let (mut overlay, mut out) = (Block::of(copies), Vec::new());
+        let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
         shard.with_block(&mut overlay, |shard| {
             let bench = &mut Bench::shard(shard).with_rights_of(self.rights.as_deref());
             (0..self.request_count()).try_for_each(|index| self.run_request(index, bench, &mut out))

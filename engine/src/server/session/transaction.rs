@@ -6,7 +6,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
 use gridkv_core::account::Weight;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_block::words_of;
+use gridkv_core::commands::key_transaction::words_of;
 use gridkv_core::commands::scope::Rights;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Command, Flag, Run};
@@ -144,7 +144,7 @@ impl Session {
         if !self.client.user.is_free() {
             self.check_again(state, &mut multi.block);
         }
-        self.run_block(state, multi.block);
+        self.run_transaction(state, multi.block);
     }
 
     /// Refuses the queued requests that the client's user may not send any more.
@@ -169,7 +169,7 @@ impl Session {
         words: &[&[u8]],
     ) {
         if state.is_replicated() {
-            return self.run_block(state, Transaction::of(command, words));
+            return self.run_transaction(state, Transaction::of(command, words));
         }
         let (rights, protocol) = (self.rights(), self.client.protocol);
         let request = AtomicRequest { command, words, protocol, rights: rights.as_deref() };
@@ -191,7 +191,7 @@ impl Session {
     }
 
     /// Runs a transaction as one, or in steps if that is not possible.
-    fn run_block(&mut self, state: &mut CoreState, mut block: Transaction) {
+    fn run_transaction(&mut self, state: &mut CoreState, mut block: Transaction) {
         // A request without keys can be answered by any node.
         if (state.is_replicated() && block.keys().next().is_some()) || !block.is_multi_key() {
             return self.run_apart(state, block);

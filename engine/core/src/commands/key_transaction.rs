@@ -101,8 +101,8 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
             return Err(Failure::text(text));
         }
         match request {
-            BlockRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
-            BlockRequest::Run(command, words) => {
+            QueuedRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
+            QueuedRequest::Run(command, words) => {
                 run_request(command, words, bench, protocol, call.reply.buffer())?;
             }
         }
@@ -110,20 +110,20 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-enum BlockRequest<'w> {
+enum QueuedRequest<'w> {
     Replied(&'w [u8]),
     Run(&'static Command, &'w [&'w [u8]]),
 }
 
 /// Parses the requests of a block, which must all use `key`.
-fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<BlockRequest<'w>>> {
+fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<QueuedRequest<'w>>> {
     let mut requests = Vec::new();
     while let Some((count, rest)) = words.split_first() {
         let count = usize::try_from(super::integer(count)?).map_err(|_| Failure::Syntax)?;
         let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
         words = rest;
         if count == 0 {
-            requests.push(BlockRequest::Replied(request[0]));
+            requests.push(QueuedRequest::Replied(request[0]));
             continue;
         }
         let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
@@ -135,7 +135,7 @@ fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<Block
         if command.keys_of(request).iter().any(|it| *it != key) {
             return Err(Failure::Store(Error::WrongShard));
         }
-        requests.push(BlockRequest::Run(command, request));
+        requests.push(QueuedRequest::Run(command, request));
     }
     Ok(requests)
 }
