@@ -3,7 +3,7 @@
 
 use super::failure::Failure;
 use super::key_use::{InOrder, READS, UPDATES};
-use super::scope::Bench;
+use super::scope::TransactionScope;
 use super::strings::{check_len, len_integer};
 use super::{KeyCall, integer, is_word};
 use crate::error::Error;
@@ -292,26 +292,30 @@ fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
 }
 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key ...]`
-pub(crate) fn combine(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+pub(crate) fn combine(
+    scope: &mut TransactionScope<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
     let operation = Operation::parse(words)?;
     let sources = &words[3..];
-    let mut memo = bench.take_memo();
-    bench.do_parts(&mut memo, sources.len(), |bench, memo, at| {
-        let key = bench.key(sources[at]);
-        let record = bench.of(key.token).read(key)?;
+    let mut memo = scope.take_memo();
+    scope.do_parts(&mut memo, sources.len(), |scope, memo, at| {
+        let key = scope.key(sources[at]);
+        let record = scope.of(key.token).read(key)?;
         let value = record.as_ref().map_or(&[][..], |record| record.value);
         memo.combined.add(operation, at, value);
         Ok(true)
     })?;
     let combined = memo.combined.finish(operation);
-    let (len, target) = (combined.len(), bench.key(words[2]));
-    let shard = bench.of(target.token);
+    let (len, target) = (combined.len(), scope.key(words[2]));
+    let shard = scope.of(target.token);
     let written = match combined {
         [] => shard.remove(target),
         combined => shard.write(target, combined, None),
     };
     if written == Err(Error::Busy) {
-        bench.keep_memo(memo);
+        scope.keep_memo(memo);
     }
     written?;
     reply.integer(len_integer(len));

@@ -5,7 +5,7 @@ use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::Failure;
-use super::scope::Bench;
+use super::scope::TransactionScope;
 use super::strings::{Unit, add_floats, parse_float, positive_time};
 use super::{KeyCall, integer, is_word};
 use crate::error::Error;
@@ -250,14 +250,18 @@ fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
 
 /// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`: 1 if all were
 /// set, 0 if none.
-pub(super) fn set_all(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+pub(super) fn set_all(
+    scope: &mut TransactionScope<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
     let count = integer(words[1]).ok().and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
     let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
     let pairs = count.checked_mul(2).and_then(|len| words[2..].split_at_checked(len));
     let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
-    let first = bench.key(pairs[0]);
-    let now = bench.of(first.token).now();
+    let first = scope.key(pairs[0]);
+    let now = scope.of(first.token).now();
     let (mut only_if, mut expires_at, mut keeps) = (None, None, false);
     let mut rest = options.iter().copied();
     while let Some(word) = rest.next() {
@@ -275,12 +279,12 @@ pub(super) fn set_all(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<
             expires_at = Some(positive_time(unit, amount, now, "msetex")?);
         }
     }
-    let (mut may, mut memo) = (true, bench.take_memo());
+    let (mut may, mut memo) = (true, scope.take_memo());
     // First all are looked at, then all are written.
-    bench.do_parts(&mut memo, 2 * count, |bench, _, at| {
+    scope.do_parts(&mut memo, 2 * count, |scope, _, at| {
         let pair = &pairs[at % count * 2..][..2];
-        let key = bench.key(pair[0]);
-        let shard = bench.of(key.token);
+        let key = scope.key(pair[0]);
+        let shard = scope.of(key.token);
         if at < count {
             shard.check_sizes(key, pair[1])?;
             if let Some(must_be_there) = only_if {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gridkv_cluster::{NodeId, Timestamp, Version};
 
 use super::failure::Failure;
-use super::scope::{Bench, Rights, run_request};
+use super::scope::{Rights, TransactionScope, run_request};
 use super::table::command_of;
 use super::{Command, KeyCall, Run, text};
 use crate::acl::User;
@@ -91,11 +91,11 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     if call.arguments[4] == b"multi" {
         call.reply.array(requests.len());
     }
-    let bench = &mut Bench::shard(call.shard)
+    let scope = &mut TransactionScope::shard(call.shard)
         .with_rights_of(user.as_ref().map(|user| -> &dyn Rights { user }));
-    let deadline = bench.effort().clock().monotonic() + KEY_BLOCK_MAX;
+    let deadline = scope.effort().clock().monotonic() + KEY_BLOCK_MAX;
     for request in requests {
-        if bench.effort().clock().monotonic() > deadline {
+        if scope.effort().clock().monotonic() > deadline {
             let text =
                 "ERR in a cluster a block on one key takes at most 50 ms: nothing of it was done";
             return Err(Failure::text(text));
@@ -103,7 +103,7 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
         match request {
             QueuedRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
             QueuedRequest::Run(command, words) => {
-                run_request(command, words, bench, protocol, call.reply.buffer())?;
+                run_request(command, words, scope, protocol, call.reply.buffer())?;
             }
         }
     }

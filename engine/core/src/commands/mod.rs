@@ -34,7 +34,7 @@ use smallvec::SmallVec;
 
 use self::failure::Failure;
 use self::key_use::Uses;
-use self::scope::Bench;
+use self::scope::TransactionScope;
 use crate::error::Error;
 use crate::job::Access;
 use crate::reply_to::Part;
@@ -61,7 +61,8 @@ impl Keys {
 pub(crate) type RunKey = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
 
 /// A command on several keys that runs as one.
-pub(crate) type RunMultiKey = fn(&mut Bench<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
+pub(crate) type RunMultiKey =
+    fn(&mut TransactionScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
 
 #[derive(Clone, Copy)]
 /// Where and how a command runs.

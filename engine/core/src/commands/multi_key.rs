@@ -1,7 +1,7 @@
 //! Commands whose keys belong together, and change as one: RENAME, RENAMENX, COPY, MSETNX.
 
 use super::failure::Failure;
-use super::scope::Bench;
+use super::scope::TransactionScope;
 use super::{integer, is_word};
 use crate::resp::Reply;
 
@@ -34,8 +34,12 @@ pub const RENAME: Move = Move { removes_source: true, replaces_target: true };
 pub const RENAME_IF_ABSENT: Move = Move { removes_source: true, replaces_target: false };
 
 /// `RENAME key newkey`
-pub(super) fn rename(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    reply_renamed(move_key(bench, (words[1], words[2]), RENAME)?, reply)
+pub(super) fn rename(
+    scope: &mut TransactionScope<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    reply_renamed(move_key(scope, (words[1], words[2]), RENAME)?, reply)
 }
 
 /// Writes the reply of `RENAME`.
@@ -49,11 +53,11 @@ pub fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
 
 /// `RENAMENX key newkey`
 pub(super) fn rename_if_absent(
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     words: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed_if_absent(move_key(bench, (words[1], words[2]), RENAME_IF_ABSENT)?, reply)
+    reply_renamed_if_absent(move_key(scope, (words[1], words[2]), RENAME_IF_ABSENT)?, reply)
 }
 
 /// Writes the reply of `RENAMENX`.
@@ -66,8 +70,12 @@ pub fn reply_renamed_if_absent(moved: Moved, reply: &mut Reply<'_>) -> Result {
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`
-pub(super) fn copy(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let moved = move_key(bench, (words[1], words[2]), parse_copy(words)?)?;
+pub(super) fn copy(
+    scope: &mut TransactionScope<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let moved = move_key(scope, (words[1], words[2]), parse_copy(words)?)?;
     reply.integer(i64::from(moved == Moved::Done));
     Ok(())
 }
@@ -93,17 +101,21 @@ pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
     Ok(how)
 }
 
-fn move_key(bench: &mut Bench<'_>, (source, target): (&[u8], &[u8]), how: Move) -> Result<Moved> {
-    let (from, to) = (bench.key(source), bench.key(target));
-    let Some(record) = bench.of(from.token).read(from)? else { return Ok(Moved::NoSource) };
+fn move_key(
+    scope: &mut TransactionScope<'_>,
+    (source, target): (&[u8], &[u8]),
+    how: Move,
+) -> Result<Moved> {
+    let (from, to) = (scope.key(source), scope.key(target));
+    let Some(record) = scope.of(from.token).read(from)? else { return Ok(Moved::NoSource) };
     let (value, expires_at) = (record.value.to_vec(), record.expires_at);
-    if !how.replaces_target && bench.of(to.token).has(to)? {
+    if !how.replaces_target && scope.of(to.token).has(to)? {
         return Ok(Moved::TargetExists);
     }
     if source != target {
-        bench.of(to.token).write(to, &value, expires_at)?;
+        scope.of(to.token).write(to, &value, expires_at)?;
         if how.removes_source {
-            bench.of(from.token).remove(from)?;
+            scope.of(from.token).remove(from)?;
         }
     }
     Ok(Moved::Done)
@@ -111,7 +123,7 @@ fn move_key(bench: &mut Bench<'_>, (source, target): (&[u8], &[u8]), how: Move) 
 
 /// `MSETNX key value [key value ...]`
 pub(super) fn set_all_if_absent(
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     words: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
@@ -119,12 +131,12 @@ pub(super) fn set_all_if_absent(
         return Err(Failure::Arity("msetnx".to_owned()));
     }
     let (pair_count, mut are_free) = (words.len() / 2, true);
-    let mut memo = bench.take_memo();
+    let mut memo = scope.take_memo();
     // First all are looked at, then all are written.
-    bench.do_parts(&mut memo, 2 * pair_count, |bench, _, at| {
+    scope.do_parts(&mut memo, 2 * pair_count, |scope, _, at| {
         let pair = &words[1 + at % pair_count * 2..][..2];
-        let key = bench.key(pair[0]);
-        let shard = bench.of(key.token);
+        let key = scope.key(pair[0]);
+        let shard = scope.of(key.token);
         if at < pair_count {
             shard.check_sizes(key, pair[1])?;
             are_free = !shard.has(key)?;

@@ -40,7 +40,7 @@ enum Place<'s> {
 }
 
 /// The place where a block runs, and what the script that is running may do.
-pub struct Bench<'s> {
+pub struct TransactionScope<'s> {
     place: Place<'s>,
     /// `None` for all rights.
     rights: Option<&'s dyn Rights>,
@@ -63,7 +63,7 @@ pub(crate) struct Memo {
     pub(crate) combined: Combined,
 }
 
-impl<'s> Bench<'s> {
+impl<'s> TransactionScope<'s> {
     /// For keys that all belong to one core.
     pub(crate) fn core(shards: &'s mut Shards) -> Self {
         Self::at(Place::Core(shards))
@@ -139,7 +139,7 @@ impl<'s> Bench<'s> {
         if self.script.is_some() { Memo::default() } else { std::mem::take(&mut self.memo) }
     }
 
-    /// Keeps what [`Bench::take_memo`] returns in the next step.
+    /// Keeps what [`TransactionScope::take_memo`] returns in the next step.
     pub(crate) fn keep_memo(&mut self, memo: Memo) {
         if self.script.is_none() {
             self.memo = memo;
@@ -203,26 +203,26 @@ impl<'s> Bench<'s> {
 pub(crate) fn run_request(
     command: &'static Command,
     words: &[&[u8]],
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let before = out.len();
-    if let Some(refusal) = bench.refusal(command, words).or_else(|| bench.overflow(before)) {
+    if let Some(refusal) = scope.refusal(command, words).or_else(|| scope.overflow(before)) {
         Reply::new(out, protocol).error(refusal);
         return Ok(());
     }
     match command.run {
         Run::Key(_) => {
-            let token = bench.key(words[command.keys.first]).token;
-            run_part(command, (bench, token), words, protocol, out)?;
+            let token = scope.key(words[command.keys.first]).token;
+            run_part(command, (scope, token), words, protocol, out)?;
         }
-        Run::Each(each) => return run_each(command, each, words, bench, protocol, out),
+        Run::Each(each) => return run_each(command, each, words, scope, protocol, out),
         Run::MultiKey(run) => {
-            let outer = bench.script;
-            bench.script = if command.is_script() { Some(command) } else { outer };
-            let result = run(bench, words, &mut Reply::new(out, protocol));
-            bench.script = outer;
+            let outer = scope.script;
+            scope.script = if command.is_script() { Some(command) } else { outer };
+            let result = run(scope, words, &mut Reply::new(out, protocol));
+            scope.script = outer;
             if let Err(failure) = result {
                 out.truncate(before);
                 if failure == Failure::Store(Error::Busy) {
@@ -239,13 +239,13 @@ pub(crate) fn run_request(
 /// Runs the part of a request for one key.
 fn run_part(
     command: &Command,
-    (bench, token): (&mut Bench<'_>, Token),
+    (scope, token): (&mut TransactionScope<'_>, Token),
     words: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<Part, Error> {
     let before = out.len();
-    let part = command.run_part(bench.of(token), token, words, out, protocol);
+    let part = command.run_part(scope.of(token), token, words, out, protocol);
     if part == Part::Wait {
         return Err(Error::Busy);
     }
@@ -261,7 +261,7 @@ fn run_each(
     command: &'static Command,
     each: Each,
     words: &[&[u8]],
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
@@ -270,21 +270,21 @@ fn run_each(
         return Ok(());
     }
     let step = command.keys.step;
-    let (key_count, mut memo) = ((words.len() - 1) / step, bench.take_memo());
+    let (key_count, mut memo) = ((words.len() - 1) / step, scope.take_memo());
     if memo.done_count == 0 {
         memo.reply_at = out.len();
         if matches!(each, Each::Values) {
             Reply::new(out, protocol).array(key_count);
         }
     }
-    let done = bench.do_parts(&mut memo, key_count, |bench, memo, at| {
-        if let Some(overflow) = bench.overflow(out.len()) {
+    let done = scope.do_parts(&mut memo, key_count, |scope, memo, at| {
+        if let Some(overflow) = scope.overflow(out.len()) {
             out.truncate(memo.reply_at);
             return Err(overflow);
         }
         let words = &words[1 + at * step..][..step];
-        let token = bench.key(words[0]).token;
-        match run_part(command, (bench, token), words, protocol, out)? {
+        let token = scope.key(words[0]).token;
+        match run_part(command, (scope, token), words, protocol, out)? {
             Part::Count(counts) => memo.counted += i64::from(counts),
             // One of several keys has failed: the others are tried in the next request, or not at
             // all.

@@ -10,7 +10,7 @@ use super::{Core, CoreOutput};
 use crate::account::Weight;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{Bench, Rights, run_request};
+use crate::commands::scope::{Rights, TransactionScope, run_request};
 use crate::error::{Error, Outcome};
 use crate::forward::TransactionSteps;
 use crate::job::Access;
@@ -77,7 +77,8 @@ impl Core {
     pub fn transact(&mut self, transaction: Transaction, waiter: Waiter) -> Option<Done<Vec<u8>>> {
         let mut progress = Progress::default();
         let keys = transaction.keys().map(|(key, _)| key);
-        let run = |shards: &mut Shards| transaction.resume(Bench::core(shards), &mut progress);
+        let run =
+            |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);
         let Some(Done { result, hold }) = self.attempt_on_keys(keys, transaction.access(), run)
         else {
             self.begin(transaction, waiter);
@@ -97,9 +98,9 @@ impl Core {
         let AtomicRequest { command, words, protocol, rights } = request;
         let before = out.len();
         let run = |shards: &mut Shards| {
-            let bench = &mut Bench::core(shards).with_rights_of(rights);
-            bench.may_pause = true;
-            run_request(command, words, bench, protocol, out)
+            let scope = &mut TransactionScope::core(shards).with_rights_of(rights);
+            scope.may_pause = true;
+            run_request(command, words, scope, protocol, out)
         };
         let done = self.attempt_on_keys(command.keys_of(words).into_iter(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {

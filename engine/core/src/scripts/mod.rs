@@ -13,13 +13,17 @@ pub mod lua;
 
 use crate::commands::failure::Failure;
 use crate::commands::integer;
-use crate::commands::scope::Bench;
+use crate::commands::scope::TransactionScope;
 use crate::resp::Reply;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `EVAL script numkeys [key ...] [argument ...]`
-pub(crate) fn eval(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+pub(crate) fn eval(
+    scope: &mut TransactionScope<'_>,
+    words: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
     let count = integer(words[2])?;
     let Ok(count) = usize::try_from(count) else {
         return Err(Failure::text("ERR Number of keys can't be negative"));
@@ -27,13 +31,19 @@ pub(crate) fn eval(bench: &mut Bench<'_>, words: &[&[u8]], reply: &mut Reply<'_>
     let Some((keys, arguments)) = words[3..].split_at_checked(count) else {
         return Err(Failure::text("ERR Number of keys can't be greater than number of args"));
     };
-    bench.whole(|bench| run(bench, words[1], keys, arguments, reply))
+    scope.whole(|scope| run(scope, words[1], keys, arguments, reply))
 }
 
 #[cfg(feature = "scripts")]
 use self::lua::run;
 
 #[cfg(not(feature = "scripts"))]
-fn run(_: &mut Bench<'_>, _: &[u8], _: &[&[u8]], _: &[&[u8]], _: &mut Reply<'_>) -> Result {
+fn run(
+    _: &mut TransactionScope<'_>,
+    _: &[u8],
+    _: &[&[u8]],
+    _: &[&[u8]],
+    _: &mut Reply<'_>,
+) -> Result {
     Err(Failure::text("ERR this program was built without scripts: see DELIFEQ and DELEX"))
 }

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use super::commit::Commit;
 use super::{Progress, Transaction};
 use crate::commands::failure::Failure;
-use crate::commands::scope::{Bench, PART_TIME};
+use crate::commands::scope::{PART_TIME, TransactionScope};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
@@ -219,8 +219,9 @@ impl Execution {
         });
         let present = shard.now();
         shard.set_now(self.now);
-        let run =
-            |shard: &mut Shard| self.transaction.resume(Bench::shard(shard), &mut self.progress);
+        let run = |shard: &mut Shard| {
+            self.transaction.resume(TransactionScope::shard(shard), &mut self.progress)
+        };
         let ran = shard.with_block(&mut overlay, run);
         shard.set_now(present);
         assert!(!shard.lacks_something(), "a transaction uses only the keys that it names");

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use gridkv_cluster::Version;
 use smallvec::SmallVec;
 
-use crate::commands::scope::{Bench, Memo, PART_TIME, Rights, run_request};
+use crate::commands::scope::{Memo, PART_TIME, Rights, TransactionScope, run_request};
 use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
@@ -196,16 +196,16 @@ impl Transaction {
     /// [`Error::Busy`] if it has to go on later: a record is on disk, or the turn has taken enough work.
     pub(crate) fn resume<'s>(
         &'s self,
-        bench: Bench<'s>,
+        scope: TransactionScope<'s>,
         progress: &mut Progress,
     ) -> Result<(), Error> {
-        let bench = &mut bench.with_rights_of(self.rights.as_deref());
-        bench.may_pause = true;
+        let scope = &mut scope.with_rights_of(self.rights.as_deref());
+        scope.may_pause = true;
         let Progress { next, memo, out } = progress;
         if self.is_multi && out.is_empty() {
             for Watch { key, version } in &self.watches {
-                let key = bench.key(key);
-                if bench.of(key.token).version_of(key)? != *version {
+                let key = scope.key(key);
+                if scope.of(key.token).version_of(key)? != *version {
                     Reply::new(out, self.protocol).null_array();
                     return Ok(());
                 }
@@ -214,12 +214,12 @@ impl Transaction {
             Reply::new(out, self.protocol).array(self.request_count());
         }
         let first = *next;
-        bench.memo = std::mem::take(memo);
+        scope.memo = std::mem::take(memo);
         while *next < self.request_count() {
-            if *next > first && bench.must_pause() {
+            if *next > first && scope.must_pause() {
                 return Err(Error::Busy);
             }
-            self.run_request(*next, bench, out).inspect_err(|_| *memo = bench.take_memo())?;
+            self.run_request(*next, scope, out).inspect_err(|_| *memo = scope.take_memo())?;
             *next += 1;
         }
         Ok(())
@@ -234,8 +234,8 @@ impl Transaction {
     ) -> Result<(Vec<u8>, Vec<Written>), Error> {
         let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
         shard.with_block(&mut overlay, |shard| {
-            let bench = &mut Bench::shard(shard).with_rights_of(self.rights.as_deref());
-            (0..self.request_count()).try_for_each(|index| self.run_request(index, bench, &mut out))
+            let scope = &mut TransactionScope::shard(shard).with_rights_of(self.rights.as_deref());
+            (0..self.request_count()).try_for_each(|index| self.run_request(index, scope, &mut out))
         })?;
         Ok((out, overlay.into_written()))
     }
@@ -243,7 +243,7 @@ impl Transaction {
     fn run_request(
         &self,
         index: usize,
-        bench: &mut Bench<'_>,
+        scope: &mut TransactionScope<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
         if let Some(reply) = self.reply(index) {
@@ -251,11 +251,11 @@ impl Transaction {
             return Ok(());
         }
         let command = self.command(index);
-        let begun_at = (!command.has(Flag::Fast)).then(|| bench.effort().clock().monotonic());
-        let result = run_request(command, &self.words(index), bench, self.protocol, out);
+        let begun_at = (!command.has(Flag::Fast)).then(|| scope.effort().clock().monotonic());
+        let result = run_request(command, &self.words(index), scope, self.protocol, out);
         match begun_at {
-            Some(begun_at) => bench.effort().add_since(begun_at),
-            None => bench.effort().add_time(PART_TIME),
+            Some(begun_at) => scope.effort().add_since(begun_at),
+            None => scope.effort().add_time(PART_TIME),
         }
         result
     }

@@ -25,7 +25,7 @@ use self::values::{field, to_lua, words_of, write};
 use super::Result;
 use crate::clock::Clock;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{Bench, run_request};
+use crate::commands::scope::{TransactionScope, run_request};
 use crate::commands::table::command_of;
 use crate::commands::{Command, Flag, Run, text};
 use crate::error::Error;
@@ -228,7 +228,7 @@ pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
 
 /// Runs a script. Only its writes, and its reply or error, remain.
 pub(super) fn run(
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     script: &[u8],
     keys: &[&[u8]],
     arguments: &[&[u8]],
@@ -236,9 +236,9 @@ pub(super) fn run(
 ) -> Result {
     let (only_reads, _) = flags(script).map_err(|error| failure(&error))?;
     let access = if only_reads { Access::Read } else { Access::Write };
-    let (clock, mut must_wait) = (Rc::clone(bench.effort().clock()), false);
+    let (clock, mut must_wait) = (Rc::clone(scope.effort().clock()), false);
     let mut run_command = |words: &[&[u8]], out: &mut Vec<u8>| {
-        if let Err(failure) = ask(bench, keys, access, words, out) {
+        if let Err(failure) = ask(scope, keys, access, words, out) {
             must_wait |= failure == Failure::Store(Error::Busy);
             out.clear();
             Reply::new(out, Protocol::Resp2).error(failure);
@@ -262,7 +262,7 @@ pub(super) fn run(
 
 /// Runs a command for a script that may use `keys`, and appends the reply to `out`.
 fn ask(
-    bench: &mut Bench<'_>,
+    scope: &mut TransactionScope<'_>,
     keys: &[&[u8]],
     access: Access,
     words: &[&[u8]],
@@ -274,7 +274,7 @@ fn ask(
         ));
     };
     if name.eq_ignore_ascii_case(b"time") {
-        let millis = bench.effort().clock().wall().as_millis();
+        let millis = scope.effort().clock().wall().as_millis();
         let parts = [millis / 1_000, millis % 1_000 * 1_000];
         let mut reply = Reply::new(out, Protocol::Resp2);
         reply.array(2);
@@ -298,5 +298,5 @@ fn ask(
         let text = "ERR Script attempted to access a key that is not among its KEYS";
         return Err(Failure::text(text));
     }
-    Ok(run_request(command, words, bench, Protocol::Resp2, out)?)
+    Ok(run_request(command, words, scope, Protocol::Resp2, out)?)
 }
