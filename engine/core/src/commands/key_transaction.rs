@@ -75,7 +75,7 @@ fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
 
 /// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key.
 pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
-    if !call.shard.is_staged() {
+    if !call.shard.is_dry_run() {
         return Err(Failure::text("ERR this is asked by nodes of a cluster"));
     }
     if let Some(expected) = parse_watched(call.arguments[3])?

@@ -15,7 +15,7 @@ use crate::clock::ManualClock;
 use crate::commands::{Command, table};
 use crate::request::About;
 use crate::resp::Protocol;
-use crate::shard::dry_run::{Stage, Staged};
+use crate::shard::dry_run::{DryRun, Effect};
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 const NOW: Now = Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) };
@@ -257,8 +257,8 @@ fn set_that_has_expired_reads_no_record() {
     let (mut core, token) = (core(0, None), token_key().token(b"b"));
     let (command, words) = parse("SET b 1 PXAT 1");
     let shard = core.shards.of(token);
-    shard.set_stage(Stage::unknown(Version::ZERO));
+    shard.begin_dry_run(DryRun::unknown(Version::ZERO));
     command.run_part(shard, token, &words, &mut Vec::new(), Protocol::Resp2);
-    let effect = shard.take_stage();
-    assert!(matches!(&effect, Staged::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
+    let effect = shard.end_dry_run();
+    assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
 }

@@ -28,7 +28,7 @@ use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::reply_to::{Asker, Part};
 use crate::request::Request;
-use crate::shard::dry_run::{Stage, Staged};
+use crate::shard::dry_run::{DryRun, Effect};
 use crate::shards::Shards;
 
 /// Reads of this core's clients since the last reset. The stores count none of them: they are asked for copies.
@@ -148,9 +148,9 @@ impl Runner {
     }
 
     /// Runs the work on its shard, staged.
-    fn run(&mut self, shards: &mut Shards, stage: Stage) -> Staged {
+    fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
-        shards.of(token).set_stage(stage);
+        shards.of(token).begin_dry_run(dry_run);
         match self {
             Self::Request { request, part, out } => {
                 out.clear();
@@ -158,7 +158,7 @@ impl Runner {
             }
             Self::Job(job) => job.run(shards),
         }
-        shards.of(token).take_stage()
+        shards.of(token).end_dry_run()
     }
 }
 
@@ -180,9 +180,9 @@ impl Machine {
         }
         let token = runner.token();
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let staged = runner.run(shards, Stage::unknown(version));
-        let step = match (&staged, runner.access()) {
-            (Staged::Nothing, _) => {
+        let effect = runner.run(shards, DryRun::unknown(version));
+        let step = match (&effect, runner.access()) {
+            (Effect::Nothing, _) => {
                 // Requests for the key that already wait come first.
                 if !runner.is_for_others() && self.forwarding.must_wait(token, Route::Stays, None) {
                     self.forwarding.wait(token, Incoming { runner, level, stays });
@@ -191,9 +191,9 @@ impl Machine {
                 }
                 return;
             }
-            (Staged::Wrote(_), _) => Step::Write,
-            (Staged::WantsRecord, Access::Read) => Step::Read,
-            (Staged::WantsRecord, Access::Write | Access::Local | Access::Any) => Step::Change,
+            (Effect::Wrote(_), _) => Step::Write,
+            (Effect::WantsRecord, Access::Read) => Step::Read,
+            (Effect::WantsRecord, Access::Write | Access::Local | Access::Any) => Step::Change,
         };
         let is_for_others = runner.is_for_others();
         let proposer =
@@ -217,8 +217,8 @@ impl Machine {
             return self.hand_over(now, (to, route), runner, entry);
         }
         self.forwarding.begin_here(token, is_for_others);
-        let work = match staged {
-            Staged::Wrote(draft) => Work::Write(draft),
+        let work = match effect {
+            Effect::Wrote(draft) => Work::Write(draft),
             _ if step == Step::Change => Work::Change,
             _ => Work::Read,
         };
@@ -254,8 +254,8 @@ impl Machine {
         self.lookups.note(found.is_some_and(|it| it.value.is_some()));
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let staged = pending.runner.run(shards, Stage::known(record, version));
-        assert!(!matches!(staged, Staged::Wrote(_)), "what only reads does not write");
+        let effect = pending.runner.run(shards, DryRun::known(record, version));
+        assert!(!matches!(effect, Effect::Wrote(_)), "what only reads does not write");
         self.end(pending.runner, Ok(()), found);
     }
 
@@ -273,10 +273,10 @@ impl Machine {
             None => Computed::Keep,
             Some(pending) => {
                 assert_eq!(pending.step, Step::Change, "nobody else is asked");
-                match pending.runner.run(shards, Stage::known(record, version)) {
-                    Staged::Wrote(draft) => Computed::Put(draft),
-                    Staged::Nothing => Computed::Keep,
-                    Staged::WantsRecord => unreachable!("what is known was told"),
+                match pending.runner.run(shards, DryRun::known(record, version)) {
+                    Effect::Wrote(draft) => Computed::Put(draft),
+                    Effect::Nothing => Computed::Keep,
+                    Effect::WantsRecord => unreachable!("what is known was told"),
                 }
             }
         };

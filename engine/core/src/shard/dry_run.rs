@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// The effect of a staged command.
 #[derive(Clone, Debug)]
-pub(crate) enum Staged {
+pub(crate) enum Effect {
     /// None, except perhaps a read of the known record.
     Nothing,
     /// It needs the record, and has to be run again.
@@ -28,40 +28,40 @@ pub(crate) enum Staged {
 pub(crate) enum Saved {
     Nothing,
     /// A copy.
-    Stage(Staged),
+    DryRun(Effect),
     /// A mark in the block.
     WriteSet(usize),
 }
 
 /// The stage of one command.
 #[derive(Debug)]
-pub(crate) struct Stage {
+pub(crate) struct DryRun {
     /// The record from the cluster; `None` if it was not requested yet.
     known: Option<Option<Archive>>,
     /// The version that a write will have, as far as is known.
     version: Version,
-    staged: Staged,
+    effect: Effect,
 }
 
-impl Stage {
+impl DryRun {
     /// For a command that may or may not read the record.
     pub(crate) fn unknown(version: Version) -> Self {
-        Self { known: None, version, staged: Staged::Nothing }
+        Self { known: None, version, effect: Effect::Nothing }
     }
 
     /// With the record from the cluster, `None` for a deleted key. A record with a value counts as
     /// alive, as the coordinator has judged, whatever this core's clock says by now.
     pub(crate) fn known(record: Option<Archive>, version: Version) -> Self {
-        Self { known: Some(record), version, staged: Staged::Nothing }
+        Self { known: Some(record), version, effect: Effect::Nothing }
     }
 
     fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
         if !self.is_known() {
-            self.staged = Staged::WantsRecord;
+            self.effect = Effect::WantsRecord;
             return Err(Error::Busy);
         }
-        let mutation = match (&self.staged, &self.known) {
-            (Staged::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
+        let mutation = match (&self.effect, &self.known) {
+            (Effect::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
             (_, Some(Some(record))) => mutation::access(record).expect("it was encoded here"),
             (_, Some(None) | None) => return Ok(None),
         };
@@ -71,39 +71,39 @@ impl Stage {
 
     /// Whether the key's record is known.
     const fn is_known(&self) -> bool {
-        self.known.is_some() || matches!(self.staged, Staged::Wrote(_))
+        self.known.is_some() || matches!(self.effect, Effect::Wrote(_))
     }
 
     /// Keeps a write. Returns whether it replaces a value, where that is known.
     fn write(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> bool {
         let replaced = self.is_known() && self.read().is_ok_and(|record| record.is_some());
-        self.staged = Staged::Wrote(Draft::new(key, value, expires_at));
+        self.effect = Effect::Wrote(Draft::new(key, value, expires_at));
         replaced
     }
 }
 
 impl Shard {
     /// Stages the next command.
-    pub(crate) fn set_stage(&mut self, stage: Stage) {
+    pub(crate) fn begin_dry_run(&mut self, dry_run: DryRun) {
         assert!(self.overlay.is_none(), "one command at a time");
-        self.overlay = Some(Overlay::Stage(Box::new(stage)));
+        self.overlay = Some(Overlay::DryRun(Box::new(dry_run)));
     }
 
     /// Ends the stage, and returns the effect of the command.
-    pub(crate) fn take_stage(&mut self) -> Staged {
-        let Some(Overlay::Stage(stage)) = self.overlay.take() else {
+    pub(crate) fn end_dry_run(&mut self) -> Effect {
+        let Some(Overlay::DryRun(dry_run)) = self.overlay.take() else {
             unreachable!("a command was staged")
         };
         // The command has waited for nothing in the store.
         self.forget_wait();
-        stage.staged
+        dry_run.effect
     }
 
     /// Saves the writes that were kept aside so far, until [`Shard::end_saved`].
     pub(crate) fn save_overlay(&mut self) -> Saved {
         match &mut self.overlay {
             None => Saved::Nothing,
-            Some(Overlay::Stage(stage)) => Saved::Stage(stage.staged.clone()),
+            Some(Overlay::DryRun(dry_run)) => Saved::DryRun(dry_run.effect.clone()),
             Some(Overlay::WriteSet(writes)) => Saved::WriteSet(writes.mark()),
         }
     }
@@ -114,8 +114,11 @@ impl Shard {
             (Some(Overlay::WriteSet(writes)), Saved::WriteSet(_)) if keeps => writes.keep(),
             (Some(Overlay::WriteSet(writes)), Saved::WriteSet(mark)) => writes.take_back(mark),
             // The requested record must still be fetched.
-            (Some(Overlay::Stage(stage)), _) if matches!(stage.staged, Staged::WantsRecord) => {}
-            (Some(Overlay::Stage(stage)), Saved::Stage(staged)) if !keeps => stage.staged = staged,
+            (Some(Overlay::DryRun(dry_run)), _)
+                if matches!(dry_run.effect, Effect::WantsRecord) => {}
+            (Some(Overlay::DryRun(dry_run)), Saved::DryRun(effect)) if !keeps => {
+                dry_run.effect = effect
+            }
             _ => {}
         }
     }
@@ -125,7 +128,7 @@ impl Shard {
     pub(super) fn is_in_overlay(&self, key: &[u8]) -> bool {
         match &self.overlay {
             None => false,
-            Some(Overlay::Stage(_)) => true,
+            Some(Overlay::DryRun(_)) => true,
             Some(Overlay::WriteSet(writes)) => writes.has(key),
         }
     }
@@ -133,7 +136,7 @@ impl Shard {
     /// Reads the record of a key that [`Shard::is_in_overlay`].
     pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
         let record = match &mut self.overlay {
-            Some(Overlay::Stage(stage)) => stage.read()?,
+            Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("it was just looked at"),
         };
@@ -141,8 +144,8 @@ impl Shard {
         Ok(record)
     }
 
-    pub(crate) fn is_staged(&self) -> bool {
-        matches!(self.overlay, Some(Overlay::Stage(_)))
+    pub(crate) fn is_dry_run(&self) -> bool {
+        matches!(self.overlay, Some(Overlay::DryRun(_)))
     }
 
     /// Keeps a write aside. Returns whether it replaces a value, where that is known.
@@ -153,8 +156,8 @@ impl Shard {
         value: Option<&[u8]>,
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
-        if let Some(Overlay::Stage(stage)) = &mut self.overlay {
-            return Ok(stage.write(key.bytes, value, expires_at));
+        if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
+            return Ok(dry_run.write(key.bytes, value, expires_at));
         }
         let replaced = self.has(key)?;
         let version = self.clock.tick(self.now);
@@ -165,9 +168,9 @@ impl Shard {
         Ok(replaced)
     }
 
-    pub(super) fn staged_version(&self) -> Option<Version> {
+    pub(super) fn dry_run_version(&self) -> Option<Version> {
         match &self.overlay {
-            Some(Overlay::Stage(stage)) => Some(stage.version),
+            Some(Overlay::DryRun(dry_run)) => Some(dry_run.version),
             _ => None,
         }
     }

@@ -136,7 +136,7 @@ impl From<Record<'_>> for Versioned {
 /// Where the writes of commands are kept, if not in the store.
 enum Overlay {
     /// A command is run to find out what it would do.
-    Stage(Box<dry_run::Stage>),
+    DryRun(Box<dry_run::DryRun>),
     /// Several commands are applied as one.
     WriteSet(overlay::WriteSet),
 }
@@ -402,7 +402,7 @@ impl Shard {
         }
         if expires_at.is_none_or(|time| time > self.now) {
             self.write(key, value, expires_at)?;
-        } else if self.is_staged() {
+        } else if self.is_dry_run() {
             // Looking for the old value would make it an agreed change, whatever level the client has asked for.
             self.check_sizes(key, value)?;
             self.write_overlay(key, None, None)?;

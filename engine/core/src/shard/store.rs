@@ -302,7 +302,7 @@ impl Shard {
     }
 
     pub(crate) fn latest(&self) -> Version {
-        if let Some(version) = self.staged_version() {
+        if let Some(version) = self.dry_run_version() {
             return version;
         }
         Version { timestamp: self.clock.latest(), node: NodeId(0) }
