@@ -14,7 +14,7 @@ use gridkv_storage::LogPosition;
 
 use crate::job::Job;
 use crate::locks::BranchId;
-use crate::reply_to::{Asker, Part};
+use crate::reply_to::{Part, ReplyTo};
 use crate::wait::{DurablePoint, DurablePoints};
 
 /// All answers that wait for one hold.
@@ -22,7 +22,7 @@ use crate::wait::{DurablePoint, DurablePoints};
 pub(crate) struct HeldAnswers {
     /// Connections whose output begins with a held reply.
     pub(crate) connections: Vec<u64>,
-    parts: Vec<(Asker, Part, u32)>,
+    parts: Vec<(ReplyTo, Part, u32)>,
     /// The bytes of the reply parts, one after the other.
     bytes: Vec<u8>,
     /// Jobs, each with the other holds that it waits for.
@@ -32,12 +32,12 @@ pub(crate) struct HeldAnswers {
 
 impl HeldAnswers {
     /// The parts of replies, each with its receiver.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (Asker, Part, &[u8])> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, Part, &[u8])> {
         let mut rest = &self.bytes[..];
-        self.parts.iter().map(move |(asker, part, len)| {
+        self.parts.iter().map(move |(reply_to, part, len)| {
             let (own, after) = rest.split_at(*len as usize);
             rest = after;
-            (*asker, *part, own)
+            (*reply_to, *part, own)
         })
     }
 }
@@ -61,11 +61,11 @@ impl CommitQueue {
     }
 
     /// Holds a part of a reply.
-    pub(crate) fn part(&mut self, hold: DurablePoint, asker: Asker, part: Part, bytes: &[u8]) {
+    pub(crate) fn part(&mut self, hold: DurablePoint, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
         self.count += 1;
         let batch = self.batches.entry(hold).or_default();
         let len = u32::try_from(bytes.len()).expect("a reply is below 4 GiB");
-        batch.parts.push((asker, part, len));
+        batch.parts.push((reply_to, part, len));
         batch.bytes.extend_from_slice(bytes);
     }
 
@@ -112,15 +112,15 @@ mod tests {
     fn what_is_held_is_taken_in_the_order_of_its_log_and_no_further() {
         let mut held = CommitQueue::default();
         let hold = |shard, position| DurablePoint { shard, position: LogPosition(position) };
-        let asker = |id| Asker::Core { core: 1, id };
+        let reply_to = |id| ReplyTo::Core { core: 1, id };
         for (number, at) in [(0, hold(1, 7)), (1, hold(1, 5)), (2, hold(0, 9)), (3, hold(1, 5))] {
-            held.part(at, asker(number), Part::Reply, number.to_string().as_bytes());
+            held.part(at, reply_to(number), Part::Reply, number.to_string().as_bytes());
         }
         let (at, batch) = held.take(1, LogPosition(6)).unwrap();
         assert_eq!(at, hold(1, 5));
         let parts: Vec<_> = batch.parts().collect();
-        let expected: [(Asker, Part, &[u8]); 2] =
-            [(asker(1), Part::Reply, b"1"), (asker(3), Part::Reply, b"3")];
+        let expected: [(ReplyTo, Part, &[u8]); 2] =
+            [(reply_to(1), Part::Reply, b"1"), (reply_to(3), Part::Reply, b"3")];
         assert_eq!(parts, expected);
         assert!(held.take(1, LogPosition(6)).is_none());
         assert!(held.take(2, LogPosition(u64::MAX)).is_none());

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
-use crate::reply_to::{Asker, Part, Waiter};
+use crate::reply_to::{Part, ReplyTo, Waiter};
 use crate::request::About;
 use crate::transaction::execution::TransactionStep;
 
@@ -278,7 +278,7 @@ impl Requests {
         &mut self,
         core: &mut W,
         prefetch: impl Fn(&mut W, &[Token]),
-        serve: impl Fn(&mut W, Asker, About, &[&[u8]]) -> bool,
+        serve: impl Fn(&mut W, ReplyTo, About, &[&[u8]]) -> bool,
     ) {
         let (mut at, mut length_at, mut byte_at) = self.served;
         let mut goes_on = true;
@@ -295,9 +295,9 @@ impl Requests {
                     byte_at = end;
                 }
                 length_at = length_end;
-                let asker = Asker::Core { core: self.from, id: self.first_id + at as u64 };
+                let reply_to = ReplyTo::Core { core: self.from, id: self.first_id + at as u64 };
                 at += 1;
-                goes_on = serve(core, asker, request.about, &arguments);
+                goes_on = serve(core, reply_to, request.about, &arguments);
                 if !goes_on {
                     break;
                 }

@@ -5,7 +5,7 @@ use gridkv_cluster::WallTime;
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`id` is the sender's number for the request")]
-pub enum Asker {
+pub enum ReplyTo {
     /// A client of this core.
     Client(Waiter),
     /// Another core, for a client of its own.

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use crate::account::{Account, Weight};
 use crate::commands::Command;
 use crate::job::Access;
-use crate::reply_to::{Asker, Part};
+use crate::reply_to::{Part, ReplyTo};
 use crate::resp::Protocol;
 use crate::shard::Shard;
 
@@ -26,7 +26,7 @@ pub struct About {
 
 /// A part of a request.
 pub(crate) struct Request {
-    pub(crate) asker: Asker,
+    pub(crate) reply_to: ReplyTo,
     command: &'static Command,
     protocol: Protocol,
     pub(crate) token: Token,
@@ -36,12 +36,17 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    pub(crate) fn new(waiting: &Account, asker: Asker, about: About, arguments: &[&[u8]]) -> Self {
+    pub(crate) fn new(
+        waiting: &Account,
+        reply_to: ReplyTo,
+        about: About,
+        arguments: &[&[u8]],
+    ) -> Self {
         let About { command, protocol, token, .. } = about;
         let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_vec()).collect();
         let own_bytes = |argument: &Vec<u8>| size_of::<Vec<u8>>() + argument.capacity();
         let bytes = size_of::<Self>() + arguments.iter().map(own_bytes).sum::<usize>();
-        Self { asker, command, protocol, token, arguments, weight: waiting.weigh(bytes) }
+        Self { reply_to, command, protocol, token, arguments, weight: waiting.weigh(bytes) }
     }
 
     /// The memory of the request, in bytes.

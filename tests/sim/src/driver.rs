@@ -28,7 +28,7 @@ use gridkv_core::forward;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
 use gridkv_core::replication::{Machine, Output, Parts, Place};
-use gridkv_core::reply_to::{Asker, LinkId, Part, Waiter};
+use gridkv_core::reply_to::{LinkId, Part, ReplyTo, Waiter};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
@@ -356,7 +356,9 @@ impl Core {
         let about = About { command, protocol: Protocol::Resp3, token, level };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
-            assert!(self.core.run(about, words, Asker::Client(waiter), &mut Vec::new()).is_none());
+            assert!(
+                self.core.run(about, words, ReplyTo::Client(waiter), &mut Vec::new()).is_none()
+            );
         }
         has_room
     }

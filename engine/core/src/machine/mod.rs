@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::forward::{CoreLinks, Mail};
 use crate::locks::Locks;
 use crate::replication::{self, Ended, Machine, Parts};
-use crate::reply_to::{Asker, Part, Waiter};
+use crate::reply_to::{Part, ReplyTo, Waiter};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
@@ -191,10 +191,10 @@ impl Core {
         let result = event(self.machine.as_mut()?, &mut self.shards);
         while let Some(ended) = self.machine.as_mut()?.poll_ended() {
             match ended {
-                Ended::Request { asker: Asker::Client(waiter), part, bytes } => {
+                Ended::Request { reply_to: ReplyTo::Client(waiter), part, bytes } => {
                     self.outputs.push_back(CoreOutput::Part(waiter, part, bytes));
                 }
-                Ended::Request { asker, part, bytes } => self.answer(asker, part, &bytes),
+                Ended::Request { reply_to, part, bytes } => self.answer(reply_to, part, &bytes),
                 Ended::Job { job, end } => job.finish(end),
             }
         }
@@ -221,7 +221,7 @@ impl Core {
     pub fn on_stopped(&mut self, core: usize) {
         for waiter in self.links.give_up(core) {
             // The core may have run it, and made it durable.
-            self.fail(Asker::Client(waiter), &Error::Interrupted.into());
+            self.fail(ReplyTo::Client(waiter), &Error::Interrupted.into());
         }
         self.abort_transactions(core);
     }

@@ -13,20 +13,20 @@ use crate::forward::{Answers, Requests};
 use crate::job::{Access, Job};
 use crate::locks::Gated;
 use crate::replication::Incoming;
-use crate::reply_to::{Asker, Part, Waiter};
+use crate::reply_to::{Part, ReplyTo, Waiter};
 use crate::request::{About, Request};
 use crate::shard::Shard;
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
 
 impl Core {
     /// Runs the part of a request for one key, whichever core or node has to. If that is possible at once, the answer is
-    /// appended to `out`. Otherwise the result is `None`, and the answer goes to `asker` later.
+    /// appended to `out`. Otherwise the result is `None`, and the answer goes to `reply_to` later.
     #[inline]
     pub fn run(
         &mut self,
         about: About,
         arguments: &[&[u8]],
-        asker: Asker,
+        reply_to: ReplyTo,
         out: &mut Vec<u8>,
     ) -> Option<Done<Part>> {
         let About { command, protocol, token, .. } = about;
@@ -36,7 +36,7 @@ impl Core {
                 return Some(done);
             }
         }
-        self.run_later(about, arguments, asker);
+        self.run_later(about, arguments, reply_to);
         None
     }
 
@@ -61,16 +61,18 @@ impl Core {
         self.disk_queue.has(token) || self.locks.forbid(token, access)
     }
 
-    fn run_later(&mut self, about: About, arguments: &[&[u8]], asker: Asker) {
+    fn run_later(&mut self, about: About, arguments: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(about.token);
         if owner != self.id {
-            let Asker::Client(waiter) = asker else { unreachable!("a request is forwarded once") };
+            let ReplyTo::Client(waiter) = reply_to else {
+                unreachable!("a request is forwarded once")
+            };
             if self.links.is_stopped(owner) {
-                return self.fail(asker, &Failure::CoreStopped);
+                return self.fail(reply_to, &Failure::CoreStopped);
             }
             return self.links.request(owner, waiter, about, arguments);
         }
-        let request = Request::new(&self.waiting, asker, about, arguments);
+        let request = Request::new(&self.waiting, reply_to, about, arguments);
         match &mut self.machine {
             Some(machine) => machine.ask(Incoming::request(request, about.level)),
             None => self.disk_queue.push(
@@ -121,28 +123,30 @@ impl Core {
     /// later batch.
     pub fn serve(&mut self, batch: &mut Requests) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
-        batch.for_each(self, prefetch, |core, asker, about, arguments| {
+        batch.for_each(self, prefetch, |core, reply_to, about, arguments| {
             let begun_at =
                 (!about.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
-            core.serve_one(asker, about, arguments);
+            core.serve_one(reply_to, about, arguments);
             core.effort().add(Effort::REQUEST);
             begun_at.inspect(|begun_at| core.effort().add_since(*begun_at));
             !core.effort().is_spent()
         });
     }
 
-    fn serve_one(&mut self, asker: Asker, about: About, arguments: &[&[u8]]) {
-        let Asker::Core { core, id } = asker else { unreachable!("a batch comes from a core") };
+    fn serve_one(&mut self, reply_to: ReplyTo, about: About, arguments: &[&[u8]]) {
+        let ReplyTo::Core { core, id } = reply_to else {
+            unreachable!("a batch comes from a core")
+        };
         // The value is copied once, into the batch that goes back.
         let mut out = std::mem::take(self.links.answer_buffer(core));
         let before = out.len();
-        match self.run(about, arguments, asker, &mut out) {
+        match self.run(about, arguments, reply_to, &mut out) {
             None => {}
             Some(Done { result, hold: None }) => {
                 self.links.end_answer(core, id, result, out.len() - before)
             }
             Some(done) => {
-                self.answer_when_durable(asker, &done, &out[before..]);
+                self.answer_when_durable(reply_to, &done, &out[before..]);
                 out.truncate(before);
             }
         }
@@ -178,16 +182,16 @@ impl Core {
     fn run_again(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
         match (work, error) {
             (Waiting::Branch(..), _) => unreachable!("a branch is woken"),
-            (Waiting::Request(request), Some(error)) => self.fail(request.asker, &error.into()),
+            (Waiting::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
             (Waiting::Request(request), None) => {
                 let mut out = Vec::new();
                 let done = self.shards.of(request.token).attempt(|it| request.run(it, &mut out));
                 let Some(done) = done else { return Some(Waiting::Request(request)) };
-                match request.asker {
-                    Asker::Client(waiter) if done.hold.is_none() => {
+                match request.reply_to {
+                    ReplyTo::Client(waiter) if done.hold.is_none() => {
                         self.outputs.push_back(CoreOutput::Part(waiter, done.result, out));
                     }
-                    asker => self.answer_when_durable(asker, &done, &out),
+                    reply_to => self.answer_when_durable(reply_to, &done, &out),
                 }
             }
             (Waiting::Job(job), Some(error)) => job.finish(Err(error)),
@@ -205,10 +209,10 @@ impl Core {
     }
 
     /// Sends the answer that [`Core::run`] has returned, as soon as it may leave.
-    pub fn answer_when_durable(&mut self, asker: Asker, done: &Done<Part>, bytes: &[u8]) {
+    pub fn answer_when_durable(&mut self, reply_to: ReplyTo, done: &Done<Part>, bytes: &[u8]) {
         match done.hold {
-            None => self.answer(asker, done.result, bytes),
-            Some(hold) => self.commit_queue.part(hold, asker, done.result, bytes),
+            None => self.answer(reply_to, done.result, bytes),
+            Some(hold) => self.commit_queue.part(hold, reply_to, done.result, bytes),
         }
     }
 
@@ -226,10 +230,10 @@ impl Core {
         let state = self.shards.hold_state(hold);
         assert_ne!(state, HoldState::Waiting, "answers are released when their log is decided");
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
-        for (asker, part, bytes) in answers.parts() {
+        for (reply_to, part, bytes) in answers.parts() {
             match error.clone() {
-                Some(error) => self.fail(asker, &error.into()),
-                None => self.answer(asker, part, bytes),
+                Some(error) => self.fail(reply_to, &error.into()),
+                None => self.answer(reply_to, part, bytes),
             }
         }
         for (job, holds) in answers.jobs {
@@ -244,17 +248,17 @@ impl Core {
         self.outputs.extend(answers.connections.into_iter().map(CoreOutput::Decided));
     }
 
-    pub(super) fn answer(&mut self, asker: Asker, part: Part, bytes: &[u8]) {
-        match asker {
-            Asker::Client(waiter) => {
+    pub(super) fn answer(&mut self, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
+        match reply_to {
+            ReplyTo::Client(waiter) => {
                 self.outputs.push_back(CoreOutput::Part(waiter, part, bytes.to_vec()))
             }
-            Asker::Core { core, id } => self.links.answer(core, id, part, bytes),
-            Asker::Peer { .. } => unreachable!("the replication answers peers"),
+            ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
+            ReplyTo::Peer { .. } => unreachable!("the replication answers peers"),
         }
     }
 
-    pub(super) fn fail(&mut self, asker: Asker, failure: &Failure) {
-        self.answer(asker, Part::Failed, failure.to_string().as_bytes());
+    pub(super) fn fail(&mut self, reply_to: ReplyTo, failure: &Failure) {
+        self.answer(reply_to, Part::Failed, failure.to_string().as_bytes());
     }
 }

@@ -92,9 +92,9 @@ impl Pair {
         let (command, words) = parse(line);
         let token = token_key().token(words[1]);
         let about = About { command, protocol: Protocol::Resp2, token, level: Level::One };
-        let (asker, mut out) = (Asker::Client(self.next_slot()), Vec::new());
-        if let Some(done) = self.cores[0].run(about, &words, asker, &mut out) {
-            self.cores[0].answer_when_durable(asker, &done, &out);
+        let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
+        if let Some(done) = self.cores[0].run(about, &words, reply_to, &mut out) {
+            self.cores[0].answer_when_durable(reply_to, &done, &out);
         }
         self.collect();
     }

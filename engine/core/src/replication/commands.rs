@@ -26,7 +26,7 @@ use super::{Ended, Machine, Output};
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::job::{Access, Job};
-use crate::reply_to::{Asker, Part};
+use crate::reply_to::{Part, ReplyTo};
 use crate::request::Request;
 use crate::shard::dry_run::{DryRun, Effect};
 use crate::shards::Shards;
@@ -113,16 +113,16 @@ impl Runner {
         }
     }
 
-    pub(super) fn asker(&self) -> Option<Asker> {
+    pub(super) fn reply_to(&self) -> Option<ReplyTo> {
         match self {
-            Self::Request { request, .. } => Some(request.asker),
+            Self::Request { request, .. } => Some(request.reply_to),
             Self::Job(_) => None,
         }
     }
 
     /// Whether the request comes from another node's client.
     pub(super) fn is_for_others(&self) -> bool {
-        matches!(self.asker(), Some(Asker::Peer { .. }))
+        matches!(self.reply_to(), Some(ReplyTo::Peer { .. }))
     }
 
     fn access(&self) -> Access {
@@ -172,7 +172,7 @@ impl Machine {
 
     pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, incoming: Incoming) {
         let Incoming { mut runner, level, stays } = incoming;
-        if let Some(Asker::Peer { link, id, deadline }) = runner.asker()
+        if let Some(ReplyTo::Peer { link, id, deadline }) = runner.reply_to()
             && now.wall > deadline
         {
             // It has waited here, or was with another node.
@@ -319,38 +319,44 @@ impl Machine {
                 self.ended.push_back(Ended::Job { job, end: result });
             }
             Runner::Request { request, part, out } => match result {
-                Ok(()) => self.reply(request.asker, part, out, version),
-                Err(error) => self.fail(request.asker, error),
+                Ok(()) => self.reply(request.reply_to, part, out, version),
+                Err(error) => self.fail(request.reply_to, error),
             },
         }
     }
 
     /// Sends the reply to the asker.
-    pub(super) fn reply(&mut self, asker: Asker, part: Part, bytes: Vec<u8>, version: Version) {
+    pub(super) fn reply(
+        &mut self,
+        reply_to: ReplyTo,
+        part: Part,
+        bytes: Vec<u8>,
+        version: Version,
+    ) {
         let end = match part {
             Part::Reply => End::Reply,
             Part::Count(counts) => End::Count(counts),
             Part::Failed | Part::Wait => End::Failed,
         };
-        self.tell(asker, (part, end), bytes, version);
+        self.tell(reply_to, (part, end), bytes, version);
     }
 
-    fn fail(&mut self, asker: Asker, error: Error) {
+    fn fail(&mut self, reply_to: ReplyTo, error: Error) {
         let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
         let end = if is_unknown { End::Uncertain } else { End::Failed };
         let text = Failure::Store(error).to_string().into_bytes();
-        self.tell(asker, (Part::Failed, end), text, Version::ZERO);
+        self.tell(reply_to, (Part::Failed, end), text, Version::ZERO);
     }
 
     pub(super) fn tell(
         &mut self,
-        asker: Asker,
+        reply_to: ReplyTo,
         (part, end): (Part, End),
         bytes: Vec<u8>,
         version: Version,
     ) {
-        let Asker::Peer { link, id, .. } = asker else {
-            return self.ended.push_back(Ended::Request { asker, part, bytes });
+        let ReplyTo::Peer { link, id, .. } = reply_to else {
+            return self.ended.push_back(Ended::Request { reply_to, part, bytes });
         };
         let clock = self.coordinator.clock_mut().latest();
         let reply = CommandReply { id, clock, version, end, bytes: &bytes };

@@ -42,7 +42,7 @@ use crate::commands::Command as Clients;
 use crate::commands::table::command_of;
 use crate::equivalent;
 use crate::error::Error;
-use crate::reply_to::{Asker, LinkId, Part};
+use crate::reply_to::{LinkId, Part, ReplyTo};
 use crate::request::{About, Request};
 use crate::resp::Protocol;
 use crate::shards::Shards;
@@ -239,9 +239,9 @@ impl Machine {
     ) -> Option<Vec<u8>> {
         let is_relayed = route == Route::GoesOn;
         let until = now.wall + self.request_timeout;
-        let deadline = match runner.asker() {
+        let deadline = match runner.reply_to() {
             // The client's own deadline still applies.
-            Some(Asker::Peer { deadline, .. }) => deadline.min(until),
+            Some(ReplyTo::Peer { deadline, .. }) => deadline.min(until),
             _ => until,
         };
         let id = self.forwarding.next_id;
@@ -332,9 +332,9 @@ impl Machine {
                 self.refuse_command(link, id);
                 continue;
             }
-            let asker = Asker::Peer { link, id, deadline };
+            let reply_to = ReplyTo::Peer { link, id, deadline };
             let about = About { command, protocol, token, level: Level::Linearizable };
-            let request = Request::new(&self.waiting, asker, about, arguments);
+            let request = Request::new(&self.waiting, reply_to, about, arguments);
             self.incoming.push_back(Incoming::handed(request, is_relayed));
         }
         self.run(now, shards);
@@ -432,7 +432,7 @@ impl Machine {
     ) {
         match runner {
             Runner::Request { request, .. } => {
-                self.tell(request.asker, (part, end), bytes.to_vec(), version);
+                self.tell(request.reply_to, (part, end), bytes.to_vec(), version);
             }
             Runner::Job(mut job) => {
                 let is_done = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));

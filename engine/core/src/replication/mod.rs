@@ -71,7 +71,7 @@ use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
 use crate::job::Job;
-use crate::reply_to::{Asker, LinkId, Part, Source};
+use crate::reply_to::{LinkId, Part, ReplyTo, Source};
 use crate::shard::Shard;
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -124,7 +124,7 @@ pub enum Output {
 
 /// Work of this node's own that has ended.
 pub(crate) enum Ended {
-    Request { asker: Asker, part: Part, bytes: Vec<u8> },
+    Request { reply_to: ReplyTo, part: Part, bytes: Vec<u8> },
     Job { job: Box<dyn Job>, end: Result<(), Error> },
 }
 

@@ -28,7 +28,7 @@ use gridkv_core::commands::{is_word, text};
 use gridkv_core::reply_to::Waiter;
 use gridkv_core::resp::{Protocol, Reply};
 
-use self::scope::Asker;
+use self::scope::Caller;
 use super::session::Client;
 use crate::handle::Handle;
 use crate::runtime::CoreState;
@@ -62,7 +62,7 @@ pub(crate) struct TaskCall {
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) protocol: Protocol,
     pub(crate) client_id: u64,
-    pub(crate) client: Asker,
+    pub(crate) client: Caller,
     pub(crate) handle: Handle,
     pub(crate) out: Rc<RefCell<Vec<u8>>>,
     /// The earlier part of the reply, in large pieces.

@@ -107,7 +107,7 @@ impl Presence {
 
 /// The properties of a client that commands running as tasks use.
 #[derive(Clone, Debug)]
-pub(crate) struct Asker {
+pub(crate) struct Caller {
     /// The address at which the client has reached this node.
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) scope: ScopeCell,

@@ -9,7 +9,7 @@ use gridkv_core::acl::User;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::server::commands::scope::{Asker, Presence, ScopeCell};
+use crate::server::commands::scope::{Caller, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
 
 /// Whether the client gets replies (`CLIENT REPLY`).
@@ -72,8 +72,8 @@ impl Client {
     }
 
     /// The properties of the client that tasks use.
-    pub(crate) fn asker(&self, owner: Owner) -> Asker {
-        Asker {
+    pub(crate) fn caller(&self, owner: Owner) -> Caller {
+        Caller {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             scope: self.scope.clone(),
             watches: self.watches.clone(),

@@ -8,7 +8,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Asker, Part, Waiter};
+use gridkv_core::reply_to::{Part, ReplyTo, Waiter};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::wait::{Done, DurablePoint};
@@ -143,7 +143,7 @@ impl Session {
             arguments: arguments.iter().map(|argument| argument.to_vec()).collect(),
             protocol,
             client_id: self.client.id,
-            client: self.client.asker(state.owner(&self.client.user)),
+            client: self.client.caller(state.owner(&self.client.user)),
             handle: Handle::of_command(&state.node).at_level(self.client.level),
             out: Rc::default(),
             pieces: Rc::default(),
@@ -196,7 +196,7 @@ impl Session {
         let out = self.replies.buffer();
         let before = out.len();
         if let Some(Done { result, hold }) =
-            state.core.run(about, arguments, Asker::Client(waiter), out)
+            state.core.run(about, arguments, ReplyTo::Client(waiter), out)
         {
             return self.end_local(state, before, result, hold);
         }
@@ -213,15 +213,15 @@ impl Session {
         arguments: &[&[u8]],
         sequence: u64,
     ) {
-        let (asker, mut out) = (Asker::Client(self.waiter(sequence)), Vec::new());
-        match state.core.run(about, arguments, asker, &mut out) {
+        let (reply_to, mut out) = (ReplyTo::Client(self.waiter(sequence)), Vec::new());
+        match state.core.run(about, arguments, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(about.token)),
             Some(Done { result, hold: None }) => {
                 if let Some(complete) = self.replies.deliver(sequence, result, &out) {
                     state.complete(complete, &self.client);
                 }
             }
-            Some(done) => state.core.answer_when_durable(asker, &done, &out),
+            Some(done) => state.core.answer_when_durable(reply_to, &done, &out),
         }
     }
 

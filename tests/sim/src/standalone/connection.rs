@@ -12,7 +12,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::{Answer, Job};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Asker, Part, Waiter};
+use gridkv_core::reply_to::{Part, ReplyTo, Waiter};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use gridkv_core::transaction::{Transaction, Watch};
@@ -57,7 +57,7 @@ impl Connection {
                 level: Level::Quorum,
             };
             self.send(|node, slot, out| {
-                let done = node.core(self.core).run(about, &words, Asker::Client(slot), out)?;
+                let done = node.core(self.core).run(about, &words, ReplyTo::Client(slot), out)?;
                 if done.result == Part::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
