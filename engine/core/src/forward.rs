@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
-use crate::reply_to::{Part, ReplyTo, Waiter};
+use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::request::About;
 use crate::transaction::execution::TransactionStep;
 
@@ -86,7 +86,7 @@ struct CoreLink {
     is_stopped: bool,
     /// The receivers for the requests from number `base` on, with the bytes of each request; `None`
     /// for requests that were answered before an earlier one.
-    waiting: VecDeque<Option<(Waiter, u32)>>,
+    waiting: VecDeque<Option<(ReplySlot, u32)>>,
     base: u64,
     waiting_bytes: usize,
 }
@@ -135,7 +135,7 @@ impl CoreLinks {
     pub(crate) fn request(
         &mut self,
         core: usize,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         about: About,
         arguments: &[&[u8]],
     ) {
@@ -157,7 +157,7 @@ impl CoreLinks {
         }
         let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
         link.requests.requests.push(Forwarded { about, argument_count });
-        link.waiting.push_back(Some((waiter, request_bytes)));
+        link.waiting.push_back(Some((reply_slot, request_bytes)));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
     }
@@ -190,13 +190,16 @@ impl CoreLinks {
     }
 
     /// Matches the answers of a batch with their receivers.
-    pub(crate) fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(Waiter, Part, &'a [u8])> {
+    pub(crate) fn take_answers<'a>(
+        &mut self,
+        batch: &'a Answers,
+    ) -> Vec<(ReplySlot, Part, &'a [u8])> {
         let link = &mut self.links[batch.from];
         let mut answers = Vec::with_capacity(batch.parts.len());
         let mut bytes = &batch.bytes[..];
         for (id, part) in &batch.parts {
             let index = usize::try_from(id - link.base).expect("requests are counted with usize");
-            let (waiter, request_bytes) =
+            let (reply_slot, request_bytes) =
                 link.waiting[index].take().expect("a request is answered once");
             link.waiting_bytes -= request_bytes as usize;
             self.waiting_bytes -= request_bytes as usize;
@@ -211,13 +214,13 @@ impl CoreLinks {
             };
             let (own, rest) = bytes.split_at(len as usize);
             bytes = rest;
-            answers.push((waiter, part, own));
+            answers.push((reply_slot, part, own));
         }
         answers
     }
 
     /// Gives up all requests to `core`, which has stopped. Returns their receivers.
-    pub(crate) fn give_up(&mut self, core: usize) -> Vec<Waiter> {
+    pub(crate) fn give_up(&mut self, core: usize) -> Vec<ReplySlot> {
         let link = &mut self.links[core];
         link.full.clear();
         link.requests = Requests::empty(self.own);
@@ -226,7 +229,7 @@ impl CoreLinks {
         link.is_stopped = true;
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
         link.base += link.waiting.len() as u64;
-        link.waiting.drain(..).flatten().map(|(waiter, _)| waiter).collect()
+        link.waiting.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
     }
 
     /// Posts the batches. `post` returns one for which there is no room; then the result is true.

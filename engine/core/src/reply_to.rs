@@ -7,7 +7,7 @@ use gridkv_cluster::WallTime;
 #[expect(missing_docs, reason = "`id` is the sender's number for the request")]
 pub enum ReplyTo {
     /// A client of this core.
-    Client(Waiter),
+    Client(ReplySlot),
     /// Another core, for a client of its own.
     Core { core: usize, id: u64 },
     /// Another node, for a client of its own that waits until `deadline`.
@@ -16,7 +16,7 @@ pub enum ReplyTo {
 
 /// The receiver of an answer: a connection, and the place of the reply in its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waiter {
+pub struct ReplySlot {
     /// The driver's number for the connection.
     pub connection: u64,
     /// From [`Replies::wait`](crate::replies::Replies::wait).

@@ -401,8 +401,8 @@ impl Pump<'_> {
                 }
             }
             Message::Mail(Mail::Answers(batch)) => {
-                for (waiter, part, bytes) in state.core.take_answers(&batch) {
-                    server.deliver(state, waiter, part, bytes);
+                for (reply_slot, part, bytes) in state.core.take_answers(&batch) {
+                    server.deliver(state, reply_slot, part, bytes);
                 }
                 server.wake_stalled(state);
             }
@@ -434,8 +434,8 @@ impl Pump<'_> {
         if !state.tasks.have_done() {
             return false;
         }
-        for (waiter, reply) in state.tasks.take_done() {
-            server.deliver_pieces(state, waiter, reply);
+        for (reply_slot, reply) in state.tasks.take_done() {
+            server.deliver_pieces(state, reply_slot, reply);
         }
         true
     }

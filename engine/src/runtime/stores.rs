@@ -65,14 +65,14 @@ impl Runtime {
             while let Some(output) = self.state.core.poll_output() {
                 let Self { state, server } = self;
                 match output {
-                    CoreOutput::Part(waiter, part, bytes) => {
-                        server.deliver(state, waiter, part, &bytes)
+                    CoreOutput::Part(reply_slot, part, bytes) => {
+                        server.deliver(state, reply_slot, part, &bytes)
                     }
-                    CoreOutput::Reply(waiter, reply) => {
-                        server.deliver_pieces(state, waiter, vec![reply])
+                    CoreOutput::Reply(reply_slot, reply) => {
+                        server.deliver_pieces(state, reply_slot, vec![reply])
                     }
-                    CoreOutput::Declined(waiter, reads) => {
-                        server.on_declined(state, waiter, &reads)
+                    CoreOutput::Declined(reply_slot, reads) => {
+                        server.on_declined(state, reply_slot, &reads)
                     }
                     CoreOutput::Decided(connection) => server.release(connection.into()),
                     CoreOutput::Cluster(output) => {

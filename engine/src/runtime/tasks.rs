@@ -19,7 +19,7 @@ use futures_lite::FutureExt;
 use glommio::timer::Timer;
 use glommio::{Latency, Shares, TaskQueueHandle};
 use gridkv_core::error::Error;
-use gridkv_core::reply_to::Waiter;
+use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
@@ -129,7 +129,7 @@ fn timed<T>(
 pub(crate) struct Tasks {
     running: Cell<usize>,
     panicked: Cell<bool>,
-    done: RefCell<Vec<(Waiter, Pieces)>>,
+    done: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
     turns: Rc<Turns>,
     /// Whether the heartbeat for running tasks is active.
@@ -166,11 +166,11 @@ impl Tasks {
         *self.queues.get_or_init(Queues::new)
     }
 
-    /// Runs `command`; its reply goes to `waiter`. Call it on the core's own thread, from within
+    /// Runs `command`; its reply goes to `reply_slot`. Call it on the core's own thread, from within
     /// its loop.
     pub(crate) fn spawn(
         self: &Rc<Self>,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         (urgency, name): (Urgency, &'static str),
         command: impl Future<Output = Pieces> + 'static,
     ) {
@@ -179,7 +179,7 @@ impl Tasks {
         let tasks = Rc::clone(self);
         let task = async move {
             match AssertUnwindSafe(command).catch_unwind().await {
-                Ok(reply) => tasks.done.borrow_mut().push((waiter, reply)),
+                Ok(reply) => tasks.done.borrow_mut().push((reply_slot, reply)),
                 // The loop sees it and ends the core.
                 Err(_) => tasks.panicked.set(true),
             }
@@ -282,7 +282,7 @@ impl Tasks {
     /// # Panics
     ///
     /// When a task has panicked, so that the core ends as after a panic of its own.
-    pub(crate) fn take_done(&self) -> Vec<(Waiter, Pieces)> {
+    pub(crate) fn take_done(&self) -> Vec<(ReplySlot, Pieces)> {
         assert!(!self.panicked.get(), "a command panicked");
         self.done.take()
     }

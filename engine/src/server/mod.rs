@@ -25,7 +25,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use gridkv_core::account::Unread;
-use gridkv_core::reply_to::{Part, Waiter};
+use gridkv_core::reply_to::{Part, ReplySlot};
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 
@@ -415,12 +415,12 @@ impl Server {
     pub(crate) fn deliver_pieces(
         &mut self,
         state: &mut CoreState,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         pieces: Vec<Vec<u8>>,
     ) {
-        let Some(mut session) = self.take(waiter.connection.into()) else { return };
+        let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
-        let complete = session.deliver_pieces(waiter.sequence, pieces);
+        let complete = session.deliver_pieces(reply_slot.sequence, pieces);
         let reply_bytes = complete.1;
         state.complete(complete, &session.client);
         self.put_bounded(state, session, reply_bytes);
@@ -431,14 +431,14 @@ impl Server {
     pub(crate) fn stream(
         &mut self,
         state: &mut CoreState,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         piece: Vec<u8>,
     ) -> Option<usize> {
-        let mut session = self.take(waiter.connection.into())?;
-        session.replies.stream(waiter.sequence, piece);
+        let mut session = self.take(reply_slot.connection.into())?;
+        session.replies.stream(reply_slot.sequence, piece);
         let unread_bytes = session.unread_bytes();
         self.put(session);
-        self.proceed_if_idle(state, waiter.connection.into());
+        self.proceed_if_idle(state, reply_slot.connection.into());
         Some(unread_bytes)
     }
 
@@ -446,7 +446,7 @@ impl Server {
     pub(crate) fn deliver(
         &mut self,
         state: &mut CoreState,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         part: Part,
         bytes: &[u8],
     ) {
@@ -455,8 +455,8 @@ impl Server {
         } else {
             state.counters.errors.count_reply(bytes);
         }
-        let Some(mut session) = self.take(waiter.connection.into()) else { return };
-        if let Some(complete) = session.deliver(waiter.sequence, part, bytes) {
+        let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
+        if let Some(complete) = session.deliver(reply_slot.sequence, part, bytes) {
             state.complete(complete, &session.client);
         }
         self.put_bounded(state, session, bytes.len());
@@ -481,12 +481,12 @@ impl Server {
     pub(crate) fn on_declined(
         &mut self,
         state: &mut CoreState,
-        waiter: Waiter,
+        reply_slot: ReplySlot,
         reads: &Transaction,
     ) {
-        let id = waiter.connection.into();
+        let id = reply_slot.connection.into();
         let Some(session) = self.session_mut(id) else { return };
-        session.on_declined(state, waiter.sequence, reads);
+        session.on_declined(state, reply_slot.sequence, reads);
         self.serve(state, id);
     }
 

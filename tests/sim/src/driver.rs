@@ -28,7 +28,7 @@ use gridkv_core::forward;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
 use gridkv_core::replication::{Machine, Output, Parts, Place};
-use gridkv_core::reply_to::{LinkId, Part, ReplyTo, Waiter};
+use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
@@ -352,12 +352,12 @@ impl Core {
         let wrapped: Vec<&[u8]> = wrapped.iter().map(Vec::as_slice).collect();
         let (command, words) =
             (command_of(wrapped[0], || Some(wrapped[1])).expect("a known command"), &wrapped);
-        let waiter = Waiter { connection: 0, sequence: tag };
+        let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let about = About { command, protocol: Protocol::Resp3, token, level };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
             assert!(
-                self.core.run(about, words, ReplyTo::Client(waiter), &mut Vec::new()).is_none()
+                self.core.run(about, words, ReplyTo::Client(reply_slot), &mut Vec::new()).is_none()
             );
         }
         has_room
@@ -398,8 +398,8 @@ impl Core {
                 }
             }
             forward::Mail::Answers(batch) => {
-                for (waiter, part, bytes) in self.core.take_answers(&batch) {
-                    self.effects.push_back(replied(waiter, part, bytes.to_vec()));
+                for (reply_slot, part, bytes) in self.core.take_answers(&batch) {
+                    self.effects.push_back(replied(reply_slot, part, bytes.to_vec()));
                 }
             }
             forward::Mail::Steps(steps) => self.core.take_steps(steps),
@@ -529,8 +529,8 @@ impl Core {
         while let Some(output) = self.core.poll_output() {
             let output = match output {
                 CoreOutput::Cluster(output) => output,
-                CoreOutput::Part(waiter, part, bytes) => {
-                    self.effects.push_back(replied(waiter, part, bytes));
+                CoreOutput::Part(reply_slot, part, bytes) => {
+                    self.effects.push_back(replied(reply_slot, part, bytes));
                     continue;
                 }
                 _ => unreachable!("replicated keys change one by one"),
@@ -578,7 +578,7 @@ fn wrap(tag: u64, command: &'static Command, words: &[&[u8]]) -> Vec<Vec<u8>> {
     key_transaction::words_of(&transaction, words[1], &User::first(None))
 }
 
-fn replied(waiter: Waiter, part: Part, bytes: Vec<u8>) -> Effect {
+fn replied(reply_slot: ReplySlot, part: Part, bytes: Vec<u8>) -> Effect {
     let reply = match part {
         // Without the array of EXEC.
         Part::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
@@ -586,7 +586,7 @@ fn replied(waiter: Waiter, part: Part, bytes: Vec<u8>) -> Effect {
         Part::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
         Part::Wait => unreachable!("what waits is not told"),
     };
-    Effect::Replied { tag: waiter.sequence, reply }
+    Effect::Replied { tag: reply_slot.sequence, reply }
 }
 
 fn peer(place: Place) -> Peer {

@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::forward::{CoreLinks, Mail};
 use crate::locks::Locks;
 use crate::replication::{self, Ended, Machine, Parts};
-use crate::reply_to::{Part, ReplyTo, Waiter};
+use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
@@ -50,11 +50,11 @@ pub struct Setup {
 /// An action for the driver.
 pub enum CoreOutput {
     /// Give a client a part of a reply, with its bytes.
-    Part(Waiter, Part, Vec<u8>),
+    Part(ReplySlot, Part, Vec<u8>),
     /// Give a client the reply to a transaction.
-    Reply(Waiter, Vec<u8>),
+    Reply(ReplySlot, Vec<u8>),
     /// Serve these reads key by key: see [`Transaction::declined_above`].
-    Declined(Waiter, Box<Transaction>),
+    Declined(ReplySlot, Box<Transaction>),
     /// Look at the held replies of this connection again: see [`Core::hold_connection`].
     Decided(u64),
     /// Send something to a peer, or tell the membership.
@@ -191,8 +191,8 @@ impl Core {
         let result = event(self.machine.as_mut()?, &mut self.shards);
         while let Some(ended) = self.machine.as_mut()?.poll_ended() {
             match ended {
-                Ended::Request { reply_to: ReplyTo::Client(waiter), part, bytes } => {
-                    self.outputs.push_back(CoreOutput::Part(waiter, part, bytes));
+                Ended::Request { reply_to: ReplyTo::Client(reply_slot), part, bytes } => {
+                    self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes));
                 }
                 Ended::Request { reply_to, part, bytes } => self.answer(reply_to, part, &bytes),
                 Ended::Job { job, end } => job.finish(end),
@@ -219,9 +219,9 @@ impl Core {
 
     /// Called when another core has stopped. All that needs it fails, and the locks of its transactions are released.
     pub fn on_stopped(&mut self, core: usize) {
-        for waiter in self.links.give_up(core) {
+        for reply_slot in self.links.give_up(core) {
             // The core may have run it, and made it durable.
-            self.fail(ReplyTo::Client(waiter), &Error::Interrupted.into());
+            self.fail(ReplyTo::Client(reply_slot), &Error::Interrupted.into());
         }
         self.abort_transactions(core);
     }

@@ -13,7 +13,7 @@ use crate::forward::{Answers, Requests};
 use crate::job::{Access, Job};
 use crate::locks::Gated;
 use crate::replication::Incoming;
-use crate::reply_to::{Part, ReplyTo, Waiter};
+use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::request::{About, Request};
 use crate::shard::Shard;
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
@@ -64,13 +64,13 @@ impl Core {
     fn run_later(&mut self, about: About, arguments: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(about.token);
         if owner != self.id {
-            let ReplyTo::Client(waiter) = reply_to else {
+            let ReplyTo::Client(reply_slot) = reply_to else {
                 unreachable!("a request is forwarded once")
             };
             if self.links.is_stopped(owner) {
                 return self.fail(reply_to, &Failure::CoreStopped);
             }
-            return self.links.request(owner, waiter, about, arguments);
+            return self.links.request(owner, reply_slot, about, arguments);
         }
         let request = Request::new(&self.waiting, reply_to, about, arguments);
         match &mut self.machine {
@@ -154,7 +154,7 @@ impl Core {
     }
 
     /// Matches the answers of another core with the clients that wait for them.
-    pub fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(Waiter, Part, &'a [u8])> {
+    pub fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(ReplySlot, Part, &'a [u8])> {
         self.links.take_answers(batch)
     }
 
@@ -188,8 +188,8 @@ impl Core {
                 let done = self.shards.of(request.token).attempt(|it| request.run(it, &mut out));
                 let Some(done) = done else { return Some(Waiting::Request(request)) };
                 match request.reply_to {
-                    ReplyTo::Client(waiter) if done.hold.is_none() => {
-                        self.outputs.push_back(CoreOutput::Part(waiter, done.result, out));
+                    ReplyTo::Client(reply_slot) if done.hold.is_none() => {
+                        self.outputs.push_back(CoreOutput::Part(reply_slot, done.result, out));
                     }
                     reply_to => self.answer_when_durable(reply_to, &done, &out),
                 }
@@ -250,8 +250,8 @@ impl Core {
 
     pub(super) fn answer(&mut self, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
         match reply_to {
-            ReplyTo::Client(waiter) => {
-                self.outputs.push_back(CoreOutput::Part(waiter, part, bytes.to_vec()))
+            ReplyTo::Client(reply_slot) => {
+                self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes.to_vec()))
             }
             ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
             ReplyTo::Peer { .. } => unreachable!("the replication answers peers"),

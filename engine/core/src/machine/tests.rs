@@ -83,9 +83,9 @@ impl Pair {
         Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
     }
 
-    fn next_slot(&mut self) -> Waiter {
+    fn next_slot(&mut self) -> ReplySlot {
         self.replies.push(String::new());
-        Waiter { connection: 0, sequence: self.replies.len() as u64 - 1 }
+        ReplySlot { connection: 0, sequence: self.replies.len() as u64 - 1 }
     }
 
     fn send(&mut self, line: &str) {
@@ -109,7 +109,7 @@ impl Pair {
         self.collect();
     }
 
-    fn receive(&mut self, slot: Waiter, bytes: &[u8]) {
+    fn receive(&mut self, slot: ReplySlot, bytes: &[u8]) {
         let reply = &mut self.replies[slot.sequence as usize];
         assert_eq!(reply, "", "a request has one reply");
         *reply = String::from_utf8_lossy(bytes).trim_end().replace("\r\n", " ");

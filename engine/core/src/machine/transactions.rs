@@ -14,7 +14,7 @@ use crate::commands::scope::{Rights, TransactionScope, run_request};
 use crate::error::{Error, Outcome};
 use crate::forward::TransactionSteps;
 use crate::job::Access;
-use crate::reply_to::Waiter;
+use crate::reply_to::ReplySlot;
 use crate::resp::{Protocol, Reply};
 use crate::shards::Shards;
 use crate::transaction::execution::{
@@ -30,7 +30,7 @@ const KEY_COUNT_AT_ONCE: usize = 4_096;
 pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 enum Receiver {
-    Client { waiter: Waiter, is_multi: bool, reply_count: usize },
+    Client { reply_slot: ReplySlot, is_multi: bool, reply_count: usize },
     Callback(OnEnd),
 }
 
@@ -74,14 +74,18 @@ impl Core {
     /// Otherwise [`CoreOutput::Reply`] follows.
     ///
     /// Transactions do not travel with other requests: the client's earlier ones must have been answered.
-    pub fn transact(&mut self, transaction: Transaction, waiter: Waiter) -> Option<Done<Vec<u8>>> {
+    pub fn transact(
+        &mut self,
+        transaction: Transaction,
+        reply_slot: ReplySlot,
+    ) -> Option<Done<Vec<u8>>> {
         let mut progress = Progress::default();
         let keys = transaction.keys().map(|(key, _)| key);
         let run =
             |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);
         let Some(Done { result, hold }) = self.attempt_on_keys(keys, transaction.access(), run)
         else {
-            self.begin(transaction, waiter);
+            self.begin(transaction, reply_slot);
             return None;
         };
         let refuse = |error: Error| refusal(&error.into(), transaction.is_multi());
@@ -152,11 +156,11 @@ impl Core {
     }
 
     /// Sends a client's transaction on its way. [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
-    pub fn begin(&mut self, transaction: Transaction, waiter: Waiter) {
+    pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
         let execution = Execution::new(self.next_id(), transaction, &self.shards);
-        self.open(execution, Receiver::Client { waiter, is_multi, reply_count });
+        self.open(execution, Receiver::Client { reply_slot, is_multi, reply_count });
     }
 
     /// Like [`Core::begin`], for a caller without a connection.
@@ -242,12 +246,14 @@ impl Core {
         let declined = sum.execution.filter(|it| it.transaction.declined_above.is_some());
         let output = match (receiver, result, declined) {
             (Receiver::Callback(on_end), result, _) => return on_end(result),
-            (Receiver::Client { waiter, .. }, Ok(reply), _) => CoreOutput::Reply(waiter, reply),
-            (Receiver::Client { waiter, .. }, Err(_), Some(reads)) => {
-                CoreOutput::Declined(waiter, Box::new(reads.transaction))
+            (Receiver::Client { reply_slot, .. }, Ok(reply), _) => {
+                CoreOutput::Reply(reply_slot, reply)
             }
-            (Receiver::Client { waiter, is_multi, reply_count }, Err(failure), None) => {
-                CoreOutput::Reply(waiter, refusal(&failure, is_multi).repeat(reply_count))
+            (Receiver::Client { reply_slot, .. }, Err(_), Some(reads)) => {
+                CoreOutput::Declined(reply_slot, Box::new(reads.transaction))
+            }
+            (Receiver::Client { reply_slot, is_multi, reply_count }, Err(failure), None) => {
+                CoreOutput::Reply(reply_slot, refusal(&failure, is_multi).repeat(reply_count))
             }
         };
         self.outputs.push_back(output);

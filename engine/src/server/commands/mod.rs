@@ -25,7 +25,7 @@ use std::rc::Rc;
 use gridkv_cluster::replication::Level;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_word, text};
-use gridkv_core::reply_to::Waiter;
+use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::resp::{Protocol, Reply};
 
 use self::scope::Caller;
@@ -57,7 +57,7 @@ pub(crate) struct SessionCall<'a, 'r> {
 /// A command that runs as a task. Its reply is collected in `out`.
 pub(crate) struct TaskCall {
     /// Where its reply goes.
-    pub(crate) waiter: Waiter,
+    pub(crate) reply_slot: ReplySlot,
     pub(crate) core: usize,
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) protocol: Protocol,

@@ -117,9 +117,10 @@ async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 /// Sends a piece of the reply, and waits until the client has read most of what was sent before.
 async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     loop {
-        let waiter = call.waiter;
-        let stream =
-            move |runtime: &mut Runtime| runtime.server.stream(&mut runtime.state, waiter, piece);
+        let reply_slot = call.reply_slot;
+        let stream = move |runtime: &mut Runtime| {
+            runtime.server.stream(&mut runtime.state, reply_slot, piece)
+        };
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client is gone")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),

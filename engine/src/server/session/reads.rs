@@ -7,7 +7,7 @@
 use gridkv_core::commands::Command;
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, Waiter};
+use gridkv_core::reply_to::{Part, ReplySlot};
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Done;
 
@@ -21,7 +21,7 @@ const VALUE_BYTES_MAX: usize = 8 << 20;
 pub(super) enum Reads {
     None,
     /// Requests of the present batch that are not sent yet, with the place of all their replies.
-    Collected(Box<Transaction>, Waiter),
+    Collected(Box<Transaction>, ReplySlot),
     /// The next request is served key by key.
     Declined,
 }
@@ -105,10 +105,11 @@ impl Session {
     #[inline]
     pub(super) fn send_reads(&mut self, state: &mut CoreState) {
         if matches!(self.reads, Reads::Collected(..))
-            && let Reads::Collected(reads, waiter) = std::mem::replace(&mut self.reads, Reads::None)
+            && let Reads::Collected(reads, reply_slot) =
+                std::mem::replace(&mut self.reads, Reads::None)
         {
-            self.barrier = Some(waiter.sequence);
-            state.core.begin(*reads, waiter);
+            self.barrier = Some(reply_slot.sequence);
+            state.core.begin(*reads, reply_slot);
         }
     }
 

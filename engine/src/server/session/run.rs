@@ -8,7 +8,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, ReplyTo, Waiter};
+use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::wait::{Done, DurablePoint};
@@ -100,22 +100,22 @@ impl Session {
         gather: Gather,
         part_count: u32,
         words: &[&[u8]],
-    ) -> Waiter {
+    ) -> ReplySlot {
         let (protocol, begun) = (self.client.protocol, state.latencies.later(words));
         let sequence = self.replies.wait(gather, protocol, part_count, self.is_mute(), begun);
-        self.waiter(sequence)
+        self.reply_slot(sequence)
     }
 
     /// The same, for a reply that later requests wait for.
-    pub(super) fn wait_alone(&mut self, state: &mut CoreState, words: &[&[u8]]) -> Waiter {
-        let waiter = self.wait(state, Gather::One, 1, words);
-        self.barrier = Some(waiter.sequence);
-        waiter
+    pub(super) fn wait_alone(&mut self, state: &mut CoreState, words: &[&[u8]]) -> ReplySlot {
+        let reply_slot = self.wait(state, Gather::One, 1, words);
+        self.barrier = Some(reply_slot.sequence);
+        reply_slot
     }
 
     #[inline]
-    pub(super) fn waiter(&self, sequence: u64) -> Waiter {
-        Waiter { connection: self.connection.into(), sequence }
+    pub(super) fn reply_slot(&self, sequence: u64) -> ReplySlot {
+        ReplySlot { connection: self.connection.into(), sequence }
     }
 
     #[inline]
@@ -136,9 +136,9 @@ impl Session {
             Handler::Task(run, urgency) => (run, urgency),
         };
         let protocol = self.client.protocol;
-        let waiter = self.wait_alone(state, arguments);
+        let reply_slot = self.wait_alone(state, arguments);
         let call = TaskCall {
-            waiter,
+            reply_slot,
             core: state.id,
             arguments: arguments.iter().map(|argument| argument.to_vec()).collect(),
             protocol,
@@ -148,7 +148,7 @@ impl Session {
             out: Rc::default(),
             pieces: Rc::default(),
         };
-        state.tasks.spawn(waiter, (urgency, command.name), call.reply_of(run));
+        state.tasks.spawn(reply_slot, (urgency, command.name), call.reply_of(run));
     }
 
     /// Answers a wrong password, each time with a longer delay.
@@ -156,10 +156,10 @@ impl Session {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let waiter = self.wait_alone(state, &[]);
+        let reply_slot = self.wait_alone(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
-        state.tasks.spawn(waiter, (Urgency::Client, "auth"), async move {
+        state.tasks.spawn(reply_slot, (Urgency::Client, "auth"), async move {
             pause(delay).await;
             vec![reply]
         });
@@ -192,17 +192,17 @@ impl Session {
     /// Runs a request on one key, or a part with a reply of its own.
     #[inline]
     fn run_key(&mut self, state: &mut CoreState, about: About, arguments: &[&[u8]]) {
-        let waiter = self.waiter(self.replies.next_sequence());
+        let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let before = out.len();
         if let Some(Done { result, hold }) =
-            state.core.run(about, arguments, ReplyTo::Client(waiter), out)
+            state.core.run(about, arguments, ReplyTo::Client(reply_slot), out)
         {
             return self.end_local(state, before, result, hold);
         }
         state.counters.forwarded += u64::from(!state.core.shards.owns(about.token));
         let reserved = self.wait(state, about.command.gather_of(arguments), 1, arguments);
-        assert_eq!(reserved, waiter, "a late reply has the place that the core was told");
+        assert_eq!(reserved, reply_slot, "a late reply has the place that the core was told");
     }
 
     /// Runs one part of the reply `sequence`.
@@ -213,7 +213,7 @@ impl Session {
         arguments: &[&[u8]],
         sequence: u64,
     ) {
-        let (reply_to, mut out) = (ReplyTo::Client(self.waiter(sequence)), Vec::new());
+        let (reply_to, mut out) = (ReplyTo::Client(self.reply_slot(sequence)), Vec::new());
         match state.core.run(about, arguments, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(about.token)),
             Some(Done { result, hold: None }) => {

@@ -181,8 +181,8 @@ impl Session {
         }
         let mut transaction = Transaction::of(command, words);
         (transaction.rights, transaction.protocol) = (rights, protocol);
-        let waiter = self.wait_alone(state, &[]);
-        state.core.begin(transaction, waiter);
+        let reply_slot = self.wait_alone(state, &[]);
+        state.core.begin(transaction, reply_slot);
     }
 
     /// The rights of the client's scripts; `None` for all.
@@ -199,9 +199,9 @@ impl Session {
         block.rights = self.rights();
         self.run_keyless(state, &mut block);
         block.protocol = self.client.protocol;
-        let waiter = self.waiter(self.replies.next_sequence());
-        let Some(Done { result, hold }) = state.core.transact(block, waiter) else {
-            return assert_eq!(self.wait_alone(state, &[]), waiter);
+        let reply_slot = self.reply_slot(self.replies.next_sequence());
+        let Some(Done { result, hold }) = state.core.transact(block, reply_slot) else {
+            return assert_eq!(self.wait_alone(state, &[]), reply_slot);
         };
         state.counters.errors.count_reply(&result);
         let before = self.replies.buffer().len();

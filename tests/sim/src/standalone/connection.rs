@@ -12,7 +12,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::{Answer, Job};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, ReplyTo, Waiter};
+use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
 use gridkv_core::request::About;
 use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use gridkv_core::transaction::{Transaction, Watch};
@@ -128,12 +128,12 @@ impl Connection {
     /// `begin` writes a reply and returns its hold, or returns `None` if the reply comes later.
     fn send(
         &self,
-        begin: impl FnOnce(&mut Node, Waiter, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
+        begin: impl FnOnce(&mut Node, ReplySlot, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
     ) {
         let (node, mut out) = (&mut *self.node(), Vec::new());
         let sequence = node.socket(self.id).replies.next_sequence();
         let before = node.socket(self.id).replies.buffer().len();
-        let done = begin(node, Waiter { connection: self.id, sequence }, &mut out);
+        let done = begin(node, ReplySlot { connection: self.id, sequence }, &mut out);
         let replies = &mut node.socket(self.id).replies;
         replies.buffer().extend(out);
         match done {
