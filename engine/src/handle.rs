@@ -15,7 +15,7 @@ use gridkv_cluster::{ShardRange, Token, Version, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
 use gridkv_core::error::Error;
-use gridkv_core::job::{About, Access, Answer, Copies, once, repeatable, repeatable_about};
+use gridkv_core::job::{Access, Answer, Copies, JobHeader, once, repeatable, repeatable_about};
 use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
@@ -106,8 +106,8 @@ impl Handle {
         let value = value.into();
         let bytes = value.len();
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
-        let about = (Access::Write, key.as_ref().to_vec(), bytes);
-        self.with_owner(about, set, Copies::default()).await
+        let header = (Access::Write, key.as_ref().to_vec(), bytes);
+        self.with_owner(header, set, Copies::default()).await
     }
 
     /// Sets `key` to a value if the options' condition holds, with the options' expiry. The check
@@ -441,9 +441,9 @@ impl Handle {
         copies: Copies<T>,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
-        let about = About { access, key: key.clone(), level: self.level, bytes };
+        let header = JobHeader { access, key: key.clone(), level: self.level, bytes };
         let work = move |shards: &mut Shards| work(shards.of(token), &key);
-        let (job, answer) = repeatable_about(about, Some(token), work, copies);
+        let (job, answer) = repeatable_about(header, Some(token), work, copies);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // A read has changed nothing, however it ended.

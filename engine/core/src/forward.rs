@@ -15,7 +15,7 @@ use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
-use crate::request::About;
+use crate::request::RequestHeader;
 use crate::transaction::execution::TransactionStep;
 
 /// Largest number of unanswered requests to one core.
@@ -42,7 +42,7 @@ pub enum Mail {
 pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
 
 struct Forwarded {
-    about: About,
+    header: RequestHeader,
     argument_count: u32,
 }
 
@@ -136,7 +136,7 @@ impl CoreLinks {
         &mut self,
         core: usize,
         reply_slot: ReplySlot,
-        about: About,
+        header: RequestHeader,
         arguments: &[&[u8]],
     ) {
         assert_ne!(core, self.own);
@@ -156,7 +156,7 @@ impl CoreLinks {
             request_bytes += len;
         }
         let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
-        link.requests.requests.push(Forwarded { about, argument_count });
+        link.requests.requests.push(Forwarded { header, argument_count });
         link.waiting.push_back(Some((reply_slot, request_bytes)));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
@@ -281,13 +281,13 @@ impl Requests {
         &mut self,
         core: &mut W,
         prefetch: impl Fn(&mut W, &[Token]),
-        serve: impl Fn(&mut W, ReplyTo, About, &[&[u8]]) -> bool,
+        serve: impl Fn(&mut W, ReplyTo, RequestHeader, &[&[u8]]) -> bool,
     ) {
         let (mut at, mut length_at, mut byte_at) = self.served;
         let mut goes_on = true;
         while goes_on && at < self.requests.len() {
             let requests = &self.requests[at..self.requests.len().min(at + 16)];
-            let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.about.token).collect();
+            let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.header.token).collect();
             prefetch(core, &tokens);
             for request in requests {
                 let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
@@ -300,7 +300,7 @@ impl Requests {
                 length_at = length_end;
                 let reply_to = ReplyTo::Core { core: self.from, id: self.first_id + at as u64 };
                 at += 1;
-                goes_on = serve(core, reply_to, request.about, &arguments);
+                goes_on = serve(core, reply_to, request.header, &arguments);
                 if !goes_on {
                     break;
                 }

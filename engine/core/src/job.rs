@@ -86,7 +86,7 @@ pub trait Job: Send {
 }
 
 /// The key that a job uses, and how.
-pub struct About {
+pub struct JobHeader {
     /// The use that it makes of the key.
     pub access: Access,
     /// Empty for a job without a key.
@@ -114,7 +114,7 @@ impl<T> Default for Copies<T> {
     }
 }
 
-impl About {
+impl JobHeader {
     /// A job without a key.
     pub(crate) const NOTHING: Self =
         Self { access: Access::Local, key: Vec::new(), level: Level::Quorum, bytes: 0 };
@@ -126,7 +126,7 @@ impl About {
 /// A closure, and the receiver of its result.
 struct Errand<T, F> {
     token: Option<Token>,
-    about: About,
+    header: JobHeader,
     can_wait: bool,
     /// Whether it is one step of a walk, which nobody misses.
     is_step: bool,
@@ -141,17 +141,17 @@ pub type Answer<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
 impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T, F> {
     fn access(&self) -> Access {
-        self.about.access
+        self.header.access
     }
 
     fn key(&self) -> &[u8] {
-        &self.about.key
+        &self.header.key
     }
 
     fn memory_bytes(&self) -> usize {
         let words = self.copies.equivalent.iter().flat_map(|it| &it.words);
         let words_bytes = words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>();
-        size_of::<Self>() + self.about.key.len() + self.about.bytes + words_bytes
+        size_of::<Self>() + self.header.key.len() + self.header.bytes + words_bytes
     }
 
     fn name(&self) -> &'static str {
@@ -163,7 +163,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
     }
 
     fn level(&self) -> Level {
-        self.about.level
+        self.header.level
     }
 
     fn token(&self) -> Option<Token> {
@@ -207,19 +207,19 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, Answer<T>) {
-    repeatable_about(About::NOTHING, None, work, Copies::default())
+    repeatable_about(JobHeader::NOTHING, None, work, Copies::default())
 }
 
 /// Like [`repeatable`], with a key: if the key has copies on other nodes, the job runs on a stage.
 pub fn repeatable_about<T: Send + 'static>(
-    about: About,
+    header: JobHeader,
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     copies: Copies<T>,
 ) -> (Box<dyn Job>, Answer<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
-    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }
 
@@ -228,9 +228,9 @@ pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, Answer<T>) {
     let (answer, receiver) = oneshot::async_channel();
-    let (token, about, copies) = (None, About::NOTHING, Copies::default());
+    let (token, header, copies) = (None, JobHeader::NOTHING, Copies::default());
     let (can_wait, is_step, result) = (true, true, None);
-    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }
 
@@ -242,9 +242,9 @@ pub fn once<T: Send + 'static>(
     let mut work = Some(work);
     let run = move |shards: &mut Shards| Ok(work.take().expect("it is run once")(shards));
     let (answer, receiver) = oneshot::async_channel();
-    let (token, about) = (None, About { access, ..About::NOTHING });
+    let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
     let (work, copies, result) = (run, Copies::default(), None);
     let (can_wait, is_step) = (false, false);
-    let errand = Errand { token, about, can_wait, is_step, work, copies, result, answer };
+    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
     (Box::new(errand), receiver)
 }

@@ -13,7 +13,7 @@ use crate::shard::Shard;
 
 /// A part of a request for one key, without its words.
 #[derive(Clone, Copy, Debug)]
-pub struct About {
+pub struct RequestHeader {
     /// A command on one key, or on each of several.
     pub command: &'static Command,
     /// The protocol of the reply.
@@ -39,10 +39,10 @@ impl Request {
     pub(crate) fn new(
         waiting: &Account,
         reply_to: ReplyTo,
-        about: About,
+        header: RequestHeader,
         arguments: &[&[u8]],
     ) -> Self {
-        let About { command, protocol, token, .. } = about;
+        let RequestHeader { command, protocol, token, .. } = header;
         let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_vec()).collect();
         let own_bytes = |argument: &Vec<u8>| size_of::<Vec<u8>>() + argument.capacity();
         let bytes = size_of::<Self>() + arguments.iter().map(own_bytes).sum::<usize>();

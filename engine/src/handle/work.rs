@@ -4,7 +4,7 @@ use std::panic::AssertUnwindSafe;
 
 use futures_lite::FutureExt;
 use gridkv_core::error::Error;
-use gridkv_core::job::{About, Access, Copies, repeatable_about};
+use gridkv_core::job::{Access, Copies, JobHeader, repeatable_about};
 use gridkv_core::shard::Shard;
 use gridkv_core::shards::Shards;
 
@@ -119,7 +119,8 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
         let work = move |shards: &mut Shards| Ok(shards.of(token).transaction(&mut work));
-        let (job, answer) = repeatable_about(About::ANYTHING, Some(token), work, Copies::default());
+        let (job, answer) =
+            repeatable_about(JobHeader::ANYTHING, Some(token), work, Copies::default());
         self.post(core, Message::Job(job)).await?;
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)??
     }

@@ -29,7 +29,7 @@ use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
 use gridkv_core::replication::{Machine, Output, Parts, Place};
 use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
-use gridkv_core::request::About;
+use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
@@ -353,11 +353,13 @@ impl Core {
         let (command, words) =
             (command_of(wrapped[0], || Some(wrapped[1])).expect("a known command"), &wrapped);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
-        let about = About { command, protocol: Protocol::Resp3, token, level };
+        let header = RequestHeader { command, protocol: Protocol::Resp3, token, level };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
             assert!(
-                self.core.run(about, words, ReplyTo::Client(reply_slot), &mut Vec::new()).is_none()
+                self.core
+                    .run(header, words, ReplyTo::Client(reply_slot), &mut Vec::new())
+                    .is_none()
             );
         }
         has_room

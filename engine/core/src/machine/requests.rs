@@ -14,7 +14,7 @@ use crate::job::{Access, Job};
 use crate::locks::Gated;
 use crate::replication::Incoming;
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
-use crate::request::{About, Request};
+use crate::request::{Request, RequestHeader};
 use crate::shard::Shard;
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
 
@@ -24,19 +24,19 @@ impl Core {
     #[inline]
     pub fn run(
         &mut self,
-        about: About,
+        header: RequestHeader,
         arguments: &[&[u8]],
         reply_to: ReplyTo,
         out: &mut Vec<u8>,
     ) -> Option<Done<Part>> {
-        let About { command, protocol, token, .. } = about;
+        let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
             let run = |shard: &mut Shard| command.run_part(shard, token, arguments, out, protocol);
             if let Some(done) = self.attempt(token, command.access(), run) {
                 return Some(done);
             }
         }
-        self.run_later(about, arguments, reply_to);
+        self.run_later(header, arguments, reply_to);
         None
     }
 
@@ -61,8 +61,8 @@ impl Core {
         self.disk_queue.has(token) || self.locks.forbid(token, access)
     }
 
-    fn run_later(&mut self, about: About, arguments: &[&[u8]], reply_to: ReplyTo) {
-        let owner = self.shards.core_of(about.token);
+    fn run_later(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {
+        let owner = self.shards.core_of(header.token);
         if owner != self.id {
             let ReplyTo::Client(reply_slot) = reply_to else {
                 unreachable!("a request is forwarded once")
@@ -70,13 +70,13 @@ impl Core {
             if self.links.is_stopped(owner) {
                 return self.fail(reply_to, &Failure::CoreStopped);
             }
-            return self.links.request(owner, reply_slot, about, arguments);
+            return self.links.request(owner, reply_slot, header, arguments);
         }
-        let request = Request::new(&self.waiting, reply_to, about, arguments);
+        let request = Request::new(&self.waiting, reply_to, header, arguments);
         match &mut self.machine {
-            Some(machine) => machine.ask(Incoming::request(request, about.level)),
+            Some(machine) => machine.ask(Incoming::request(request, header.level)),
             None => self.disk_queue.push(
-                Some(about.token),
+                Some(header.token),
                 Waiting::Request(request),
                 self.shards.take_waits(),
             ),
@@ -123,24 +123,24 @@ impl Core {
     /// later batch.
     pub fn serve(&mut self, batch: &mut Requests) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
-        batch.for_each(self, prefetch, |core, reply_to, about, arguments| {
+        batch.for_each(self, prefetch, |core, reply_to, header, arguments| {
             let begun_at =
-                (!about.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
-            core.serve_one(reply_to, about, arguments);
+                (!header.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
+            core.serve_one(reply_to, header, arguments);
             core.effort().add(Effort::REQUEST);
             begun_at.inspect(|begun_at| core.effort().add_since(*begun_at));
             !core.effort().is_spent()
         });
     }
 
-    fn serve_one(&mut self, reply_to: ReplyTo, about: About, arguments: &[&[u8]]) {
+    fn serve_one(&mut self, reply_to: ReplyTo, header: RequestHeader, arguments: &[&[u8]]) {
         let ReplyTo::Core { core, id } = reply_to else {
             unreachable!("a batch comes from a core")
         };
         // The value is copied once, into the batch that goes back.
         let mut out = std::mem::take(self.links.answer_buffer(core));
         let before = out.len();
-        match self.run(about, arguments, reply_to, &mut out) {
+        match self.run(header, arguments, reply_to, &mut out) {
             None => {}
             Some(Done { result, hold: None }) => {
                 self.links.end_answer(core, id, result, out.len() - before)

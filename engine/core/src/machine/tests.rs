@@ -13,7 +13,7 @@ use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
 use super::*;
 use crate::clock::ManualClock;
 use crate::commands::{Command, table};
-use crate::request::About;
+use crate::request::RequestHeader;
 use crate::resp::Protocol;
 use crate::shard::dry_run::{DryRun, Effect};
 
@@ -91,9 +91,9 @@ impl Pair {
     fn send(&mut self, line: &str) {
         let (command, words) = parse(line);
         let token = token_key().token(words[1]);
-        let about = About { command, protocol: Protocol::Resp2, token, level: Level::One };
+        let header = RequestHeader { command, protocol: Protocol::Resp2, token, level: Level::One };
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
-        if let Some(done) = self.cores[0].run(about, &words, reply_to, &mut out) {
+        if let Some(done) = self.cores[0].run(header, &words, reply_to, &mut out) {
             self.cores[0].answer_when_durable(reply_to, &done, &out);
         }
         self.collect();

@@ -43,7 +43,7 @@ use crate::commands::table::command_of;
 use crate::equivalent;
 use crate::error::Error;
 use crate::reply_to::{LinkId, Part, ReplyTo};
-use crate::request::{About, Request};
+use crate::request::{Request, RequestHeader};
 use crate::resp::Protocol;
 use crate::shards::Shards;
 
@@ -333,8 +333,8 @@ impl Machine {
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
-            let about = About { command, protocol, token, level: Level::Linearizable };
-            let request = Request::new(&self.waiting, reply_to, about, arguments);
+            let header = RequestHeader { command, protocol, token, level: Level::Linearizable };
+            let request = Request::new(&self.waiting, reply_to, header, arguments);
             self.incoming.push_back(Incoming::handed(request, is_relayed));
         }
         self.run(now, shards);

@@ -471,8 +471,8 @@ impl Machine {
                             continue;
                         }
                         self.traces.serve(now.at, link, ask, mutation.key);
-                        let (source, about) = (Source::Link(link), (token, &mutation));
-                        self.ask_replica(now, shards, source, ask, about);
+                        let (source, header) = (Source::Link(link), (token, &mutation));
+                        self.ask_replica(now, shards, source, ask, header);
                     }
                     Message::Reply(Reply { request, kind: ReplyKind::Recalled { mark } }, _) => {
                         self.on_recalled(from, request, mark.into());

@@ -209,8 +209,8 @@ impl Machine {
             } else if *ask_at <= now.at {
                 *ask_at = now.at + ASK_EVERY;
                 for (node, shard) in open.iter() {
-                    let about = (*shard, store, Version::ZERO);
-                    self.outputs.extend(ask(state, *node, AskKind::ReadWatermark, about));
+                    let header = (*shard, store, Version::ZERO);
+                    self.outputs.extend(ask(state, *node, AskKind::ReadWatermark, header));
                 }
             }
         }
@@ -246,8 +246,8 @@ impl Machine {
                 own.told = own.durable;
                 tracing::debug!(own.shard, "peers are told what is on disk");
                 for node in &watermarks.hearers {
-                    let about = (own.shard, store, own.durable);
-                    self.outputs.extend(ask(state, *node, AskKind::Mark, about));
+                    let header = (own.shard, store, own.durable);
+                    self.outputs.extend(ask(state, *node, AskKind::Mark, header));
                 }
             }
         }

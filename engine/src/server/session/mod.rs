@@ -438,8 +438,8 @@ impl Session {
                 self.deny(state, denied);
             } else {
                 state.latencies.begin(command);
-                let about = self.about(command, parsed.token);
-                self.admit(state, about, command, &arguments, request.len());
+                let header = self.header(command, parsed.token);
+                self.admit(state, header, command, &arguments, request.len());
             }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;

@@ -9,7 +9,7 @@ use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
-use gridkv_core::request::About;
+use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::wait::{Done, DurablePoint};
 use smallvec::SmallVec;
@@ -55,26 +55,31 @@ impl Session {
     pub(super) fn begin(
         &mut self,
         state: &mut CoreState,
-        about: About,
+        header: RequestHeader,
         arguments: &[&[u8]],
         request_bytes: usize,
     ) {
-        let command = about.command;
+        let command = header.command;
         if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
-            return self.run(state, about, arguments);
+            return self.run(state, header, arguments);
         }
         let before = Instant::now();
-        self.run(state, about, arguments);
+        self.run(state, header, arguments);
         let took = before.elapsed();
         state.core.effort().add_time(took);
         state.turns.note_command(command.name, took);
         state.note_time(took, arguments, &self.client);
     }
 
-    pub(super) fn run(&mut self, state: &mut CoreState, about: About, arguments: &[&[u8]]) {
-        let command = about.command;
+    pub(super) fn run(
+        &mut self,
+        state: &mut CoreState,
+        header: RequestHeader,
+        arguments: &[&[u8]],
+    ) {
+        let command = header.command;
         match command.run {
-            Run::Key(_) => self.run_key(state, about, arguments),
+            Run::Key(_) => self.run_key(state, header, arguments),
             Run::Each(each) => self.run_each(state, command, each, arguments),
             Run::Container | Run::Session | Run::Task => {
                 self.run_handler(state, command, arguments)
@@ -119,8 +124,8 @@ impl Session {
     }
 
     #[inline]
-    pub(super) const fn about(&self, command: &'static Command, token: Token) -> About {
-        About { command, protocol: self.client.protocol, token, level: self.client.level }
+    pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
+        RequestHeader { command, protocol: self.client.protocol, token, level: self.client.level }
     }
 
     /// Runs a command about the connection, or starts the task of a command.
@@ -191,17 +196,17 @@ impl Session {
 
     /// Runs a request on one key, or a part with a reply of its own.
     #[inline]
-    fn run_key(&mut self, state: &mut CoreState, about: About, arguments: &[&[u8]]) {
+    fn run_key(&mut self, state: &mut CoreState, header: RequestHeader, arguments: &[&[u8]]) {
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let before = out.len();
         if let Some(Done { result, hold }) =
-            state.core.run(about, arguments, ReplyTo::Client(reply_slot), out)
+            state.core.run(header, arguments, ReplyTo::Client(reply_slot), out)
         {
             return self.end_local(state, before, result, hold);
         }
-        state.counters.forwarded += u64::from(!state.core.shards.owns(about.token));
-        let reserved = self.wait(state, about.command.gather_of(arguments), 1, arguments);
+        state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
+        let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
         assert_eq!(reserved, reply_slot, "a late reply has the place that the core was told");
     }
 
@@ -209,13 +214,13 @@ impl Session {
     fn run_part(
         &mut self,
         state: &mut CoreState,
-        about: About,
+        header: RequestHeader,
         arguments: &[&[u8]],
         sequence: u64,
     ) {
         let (reply_to, mut out) = (ReplyTo::Client(self.reply_slot(sequence)), Vec::new());
-        match state.core.run(about, arguments, reply_to, &mut out) {
-            None => state.counters.forwarded += u64::from(!state.core.shards.owns(about.token)),
+        match state.core.run(header, arguments, reply_to, &mut out) {
+            None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
             Some(Done { result, hold: None }) => {
                 if let Some(complete) = self.replies.deliver(sequence, result, &out) {
                     state.complete(complete, &self.client);
@@ -341,12 +346,12 @@ impl Session {
                 }
                 next += part.len();
                 bytes += part.iter().map(|it| it.len()).sum::<usize>();
-                let about = self.about(command, token);
+                let header = self.header(command, token);
                 if let Some(sequence) = sequence {
-                    self.run_part(state, about, part, sequence);
+                    self.run_part(state, header, part, sequence);
                 } else {
                     self.replies.begin();
-                    self.run_key(state, about, part);
+                    self.run_key(state, header, part);
                 }
             }
         }

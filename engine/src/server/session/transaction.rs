@@ -12,7 +12,7 @@ use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::reply_to::Part;
-use gridkv_core::request::About;
+use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::{Transaction, Words};
 use gridkv_core::wait::Done;
@@ -47,12 +47,12 @@ impl Session {
     pub(super) fn admit(
         &mut self,
         state: &mut CoreState,
-        about: About,
+        header: RequestHeader,
         named: &'static Command,
         words: &[&[u8]],
         request_bytes: usize,
     ) {
-        let command = about.command;
+        let command = header.command;
         if matches!(command.run, Run::Digest) {
             return match state.scripts.find(&state.node.scripts, words[1]) {
                 Ok(script) => {
@@ -63,7 +63,7 @@ impl Session {
                     (words[0], words[1]) = (name, &script);
                     self.admit(
                         state,
-                        About { command: eval, ..about },
+                        RequestHeader { command: eval, ..header },
                         named,
                         &words,
                         request_bytes,
@@ -79,7 +79,7 @@ impl Session {
         if self.client.multi.is_some() && !is_run_within(command) {
             self.queue(state, command, named, words);
         } else {
-            self.begin(state, about, words, request_bytes);
+            self.begin(state, header, words, request_bytes);
         }
     }
 
@@ -217,7 +217,7 @@ impl Session {
                 continue;
             }
             let before = self.replies.buffer().len();
-            self.run(state, self.about(command, Token::MIN), &block.words(index));
+            self.run(state, self.header(command, Token::MIN), &block.words(index));
             let reply = self.replies.buffer().split_off(before);
             block.set_reply(index, reply);
         }
@@ -261,7 +261,7 @@ impl Session {
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
         let command = command_of(b"gridkv", || Some(b"block")).expect("it is in the table");
         let token = state.core.shards.token_key().token(key);
-        self.run(state, self.about(command, token), &words);
+        self.run(state, self.header(command, token), &words);
     }
 }
 

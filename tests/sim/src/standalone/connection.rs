@@ -13,7 +13,7 @@ use gridkv_core::job::{Answer, Job};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
-use gridkv_core::request::About;
+use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
 use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
@@ -50,14 +50,14 @@ impl Connection {
     /// Sends requests on one key each, all before the first reply.
     pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
         for (command, words) in lines.iter().map(|line| parse(line)) {
-            let about = About {
+            let header = RequestHeader {
                 command,
                 protocol: PROTOCOL,
                 token: crate::token_of(words[1]),
                 level: Level::Quorum,
             };
             self.send(|node, slot, out| {
-                let done = node.core(self.core).run(about, &words, ReplyTo::Client(slot), out)?;
+                let done = node.core(self.core).run(header, &words, ReplyTo::Client(slot), out)?;
                 if done.result == Part::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));

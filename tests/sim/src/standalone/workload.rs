@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{Timestamp, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, About, Copies};
+use gridkv_core::job::{self, Copies, JobHeader};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
@@ -222,7 +222,7 @@ impl Connection {
             move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
         let work = move |shards: &mut Shards| shards.of(token).transaction(&append);
         let (job, answer) = job::repeatable_about(
-            About::ANYTHING,
+            JobHeader::ANYTHING,
             Some(token.slot().first()),
             work,
             Copies::default(),
