@@ -4,7 +4,7 @@
 //! like any embedding program. A connection serves one request.
 //!
 //! - [`newcomers`]: connections whose request has not arrived. One thread watches them all.
-//! - [`door`]: connections without a whole request. They are bounded in number and in time, and so is
+//! - [`unidentified`]: connections without a whole request. They are bounded in number and in time, and so is
 //!   what a probe costs.
 //! - [`access`]: who may ask for what.
 //!
@@ -13,13 +13,13 @@
 //! later.
 
 mod access;
-mod door;
 #[cfg(test)]
 mod fuzz;
 mod history;
 mod live;
 mod newcomers;
 mod overview;
+mod unidentified;
 mod verdicts;
 
 use std::io::{self, Read, Write};
@@ -36,10 +36,10 @@ use gridkv_core::acl::denied::{Denied, Reason};
 use percent_encoding::percent_decode_str;
 
 use self::access::{Refusal, check};
-use self::door::Door;
 use self::history::History;
 use self::newcomers::{Newcomer, Newcomers, Settled};
 use self::overview::Overview;
+use self::unidentified::UnidentifiedClients;
 use crate::cluster::changes::Order;
 use crate::error::OpenError;
 use crate::handle::Handle;
@@ -95,7 +95,7 @@ struct Service {
     handle: Handle,
     tls: Option<Identity>,
     history: History,
-    door: Door,
+    unidentified: UnidentifiedClients,
     served_count: AtomicUsize,
     probe_count: AtomicUsize,
     page_count: AtomicUsize,
@@ -127,13 +127,20 @@ impl Admin {
         admin.threads.push(recorder.map_err(failed)?);
         let (served_count, page_count) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let probe_count = AtomicUsize::new(0);
-        let door = Door::new();
-        let service =
-            Arc::new(Service { handle, tls, history, door, served_count, probe_count, page_count });
+        let unidentified = UnidentifiedClients::new();
+        let service = Arc::new(Service {
+            handle,
+            tls,
+            history,
+            unidentified,
+            served_count,
+            probe_count,
+            page_count,
+        });
         let newcomers = Newcomers::new(&accepting).map_err(failed)?;
         let accepting = move || accept(&accepting, newcomers, &service, &stopping);
-        let door = thread("gridkv-admin").spawn(accepting);
-        admin.threads.push(door.map_err(failed)?);
+        let unidentified = thread("gridkv-admin").spawn(accepting);
+        admin.threads.push(unidentified.map_err(failed)?);
         Ok(admin)
     }
 
@@ -166,12 +173,12 @@ fn accept(
     // The threads of connections inherit it. Where it is refused, they have the priority of cores.
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
-        let due = service.door.expire().map(|due| due.max(Duration::from_millis(1)));
+        let due = service.unidentified.expire().map(|due| due.max(Duration::from_millis(1)));
         match newcomers.wait(due) {
             Ok(Settled { ready, gone }) => {
                 ready.into_iter().for_each(|newcomer| start(newcomer, service));
                 for newcomer in gone {
-                    service.door.leave(newcomer.number);
+                    service.unidentified.leave(newcomer.number);
                 }
             }
             Err(error) => {
@@ -182,14 +189,16 @@ fn accept(
         for _ in 0..TURN_COUNT_MAX {
             match listener.accept() {
                 Ok((stream, client)) => {
-                    let Some(number) = service.door.admit(&stream, client) else { continue };
+                    let Some(number) = service.unidentified.admit(&stream, client) else {
+                        continue;
+                    };
                     let newcomer = Newcomer { stream, client, number };
                     if service.tls.is_some() {
                         // What arrives through TLS is only seen by who reads it.
                         start(newcomer, service);
                     } else if let Err(error) = newcomers.add(newcomer) {
                         tracing::warn!(%error, "the admin port could not watch a client");
-                        service.door.leave(number);
+                        service.unidentified.leave(number);
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -213,13 +222,13 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
             None => serve(stream, (number, client), &own),
             Some(tls) => serve(tls.serve(stream), (number, client), &own),
         });
-        own.door.leave(number);
+        own.unidentified.leave(number);
         if let Err(error) = served {
             tracing::debug!(%error, "a client of the admin port was given up");
         }
     });
     if started.is_err() {
-        service.door.leave(number);
+        service.unidentified.leave(number);
     }
 }
 
@@ -235,7 +244,7 @@ fn serve(
     };
     if request.is_probe() {
         // Who has sent a whole request is no stranger any more, however long a busy node takes for its answer.
-        if !service.door.leave(number) {
+        if !service.unidentified.leave(number) {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let (status, text) = if service.probe_count.fetch_add(1, Ordering::AcqRel) < PROBE_COUNT_MAX
@@ -254,11 +263,11 @@ fn serve(
         let refusals = &service.handle.node().users.refusals;
         refusals.note(denied, "admin", (None, client.to_string()), Instant::now());
         if is_guess {
-            service.door.delay(number, WRONG_PASSWORD_DELAY);
+            service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
         }
         return respond(&mut stream, TEXT, (status, &text));
     }
-    if !service.door.leave(number) {
+    if !service.unidentified.leave(number) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let served_count = service.served_count.fetch_add(1, Ordering::AcqRel);

@@ -209,7 +209,7 @@ impl Engine {
     /// The address for Redis clients that use TLS, with the port that was chosen if 0 was asked for.
     #[must_use]
     pub fn tls_address(&self) -> Option<SocketAddr> {
-        self.threads.node.door.as_ref().map(|door| door.address)
+        self.threads.node.tls_listener.as_ref().map(|tls_listener| tls_listener.address)
     }
 
     /// The address that serves metrics, with the port that was chosen if 0 was asked for.

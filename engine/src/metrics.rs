@@ -199,10 +199,10 @@ fn write_access(out: &mut String, handle: &Handle) {
     let help = "Requests that their users had no right to send.";
     let count = refused(Reason::Command) + refused(Reason::Key);
     metric(out, "requests_denied_total", "counter", help, count);
-    if let Some(door) = &handle.node().door {
+    if let Some(tls_listener) = &handle.node().tls_listener {
         let help = "When the certificate for clients ends, in seconds since 1970.";
         let name = "tls_certificate_end_timestamp_seconds";
-        metric(out, name, "gauge", help, door.certificate_ends_at());
+        metric(out, name, "gauge", help, tls_listener.certificate_ends_at());
     }
 }
 

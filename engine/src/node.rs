@@ -25,7 +25,7 @@ use crate::events::Events;
 use crate::listen::Entrance;
 use crate::runtime::mailbox::Port;
 use crate::server::commands::Handler;
-use crate::server::secure::Door;
+use crate::server::secure::TlsListener;
 use crate::server::users::Users;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
@@ -50,7 +50,7 @@ pub(crate) struct Node {
     /// Where clients connect, in the order of each data ring's listeners.
     pub(crate) entrances: Vec<Entrance>,
     /// The entrance for clients that use TLS.
-    pub(crate) door: Option<Door>,
+    pub(crate) tls_listener: Option<TlsListener>,
     pub(crate) started_at: Instant,
     /// Resident bytes of the process when all cores had started, without those of recovered
     /// records.

@@ -43,7 +43,7 @@ use crate::runtime::mailbox::{Mailbox, Message, Port};
 use crate::runtime::tasks::{Urgency, start_heartbeat};
 use crate::runtime::{Runtime, pump};
 use crate::server::commands::handlers;
-use crate::server::secure::Door;
+use crate::server::secure::TlsListener;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
 use crate::{Service, cpus, patience};
@@ -135,8 +135,8 @@ impl Threads {
         let data = needs_data.then(|| Data::open(&config, shard_count)).transpose()?.map(Arc::new);
         let shard_count = data.as_ref().map_or(shard_count, |data| data.shard_count());
         check_descriptors(core_count)?;
-        let (door, secure) = Door::open(&config.tls)?.unzip();
-        let secure = door.as_ref().map(|door| door.address).zip(secure);
+        let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
+        let secure = tls_listener.as_ref().map(|tls_listener| tls_listener.address).zip(secure);
         let (entrances, listeners) = Listeners::open(&config, secure)?;
         let (ports, mailboxes) = ports(core_count)?;
         // The address that other nodes send clients to: rather one without TLS.
@@ -159,7 +159,7 @@ impl Threads {
             layout: Layout { shard_count, core_count },
             places,
             entrances,
-            door,
+            tls_listener,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
             admin_address: OnceLock::new(),

@@ -107,8 +107,8 @@ impl Server {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
         assert!(self.sessions[id.slot()].is_none());
-        let door = state.node.door.as_ref().filter(|_| is_secure);
-        let seal = door.map(|door| door.seal(state.now));
+        let tls_listener = state.node.tls_listener.as_ref().filter(|_| is_secure);
+        let seal = tls_listener.map(|tls_listener| tls_listener.seal(state.now));
         self.put(Box::new(Session::new(client, id, (seal, state.now))));
         self.session_count += 1;
     }

@@ -25,7 +25,7 @@ pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
 
 /// The entrance for clients that use TLS.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct TlsListener {
     identity: Identity,
     /// The address, with the port that was chosen.
     pub(crate) address: SocketAddr,
@@ -35,7 +35,7 @@ pub(crate) struct Door {
 #[derive(Debug)]
 pub(super) struct Seal(Secure);
 
-impl Door {
+impl TlsListener {
     /// The time when the node's certificate expires, in seconds since 1970.
     pub(crate) fn certificate_ends_at(&self) -> u64 {
         let since = self.identity.ends_at().duration_since(SystemTime::UNIX_EPOCH);

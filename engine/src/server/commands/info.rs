@@ -117,9 +117,9 @@ fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
     line(report, "process_id", std::process::id());
     line(report, "run_id", &node.run_id);
     line(report, "tcp_port", node.tcp_address().map_or(0, |address| address.port()));
-    if let Some(door) = &node.door {
-        line(report, "tls_port", door.address.port());
-        line(report, "tls_certificate_ends_at", door.certificate_ends_at());
+    if let Some(tls_listener) = &node.tls_listener {
+        line(report, "tls_port", tls_listener.address.port());
+        line(report, "tls_certificate_ends_at", tls_listener.certificate_ends_at());
     }
     if let Some(address) = node.admin_address.get() {
         line(report, "admin_address", address);

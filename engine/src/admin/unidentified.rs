@@ -23,7 +23,7 @@ const RULES: Rules = Rules {
 
 /// The strangers of the admin port. Their threads wait for their sockets, so those are shut down to end
 /// them.
-pub(super) struct Door {
+pub(super) struct UnidentifiedClients {
     waiting: Mutex<Waiting>,
     has_changed: Condvar,
 }
@@ -59,7 +59,7 @@ impl Waiting {
     }
 }
 
-impl Door {
+impl UnidentifiedClients {
     pub(super) fn new() -> Self {
         let strangers = Strangers::new(RULES);
         let waiting = Waiting { strangers, sockets: BTreeMap::new(), next: 0 };
