@@ -202,8 +202,8 @@ impl Engine {
 
     /// All addresses for Redis clients that use no TLS.
     pub fn listen_addresses(&self) -> impl Iterator<Item = &ClientAddress> {
-        let entrances = self.threads.node.entrances.iter();
-        entrances.filter(|it| !it.is_secure).map(|it| &it.address)
+        let client_listeners = self.threads.node.client_listeners.iter();
+        client_listeners.filter(|it| !it.is_secure).map(|it| &it.address)
     }
 
     /// The address for Redis clients that use TLS, with the port that was chosen if 0 was asked for.

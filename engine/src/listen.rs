@@ -20,7 +20,7 @@ const BACKLOG: i32 = 4_096;
 
 /// An address at which the node's clients connect, with the port that was chosen.
 #[derive(Clone, Debug)]
-pub(crate) struct Entrance {
+pub(crate) struct ClientListener {
     pub(crate) address: ClientAddress,
     /// Whether its clients use TLS.
     pub(crate) is_secure: bool,
@@ -41,20 +41,20 @@ impl Listeners {
     pub(crate) fn open(
         config: &Config,
         secure: Option<(SocketAddr, OwnedFd)>,
-    ) -> Result<(Vec<Entrance>, Self), OpenError> {
+    ) -> Result<(Vec<ClientListener>, Self), OpenError> {
         let mut all = Self { sockets: Vec::new(), files: Vec::new() };
-        let mut entrances = Vec::new();
+        let mut client_listeners = Vec::new();
         for address in &config.listen {
             let (address, socket, file) = listen_for_clients(address, config.socket_mode)?;
-            entrances.push(Entrance { address, is_secure: false });
+            client_listeners.push(ClientListener { address, is_secure: false });
             all.sockets.push(socket);
             all.files.extend(file);
         }
         if let Some((address, socket)) = secure {
-            entrances.push(Entrance { address: address.into(), is_secure: true });
+            client_listeners.push(ClientListener { address: address.into(), is_secure: true });
             all.sockets.push(socket);
         }
-        Ok((entrances, all))
+        Ok((client_listeners, all))
     }
 }
 

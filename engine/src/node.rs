@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::config::rewrite::Changed;
 use crate::cpus::Places;
 use crate::events::Events;
-use crate::listen::Entrance;
+use crate::listen::ClientListener;
 use crate::runtime::mailbox::Port;
 use crate::server::commands::Handler;
 use crate::server::secure::TlsListener;
@@ -48,7 +48,7 @@ pub(crate) struct Node {
     /// The processor of each core, by its number.
     pub(crate) places: Places,
     /// Where clients connect, in the order of each data ring's listeners.
-    pub(crate) entrances: Vec<Entrance>,
+    pub(crate) client_listeners: Vec<ClientListener>,
     /// The entrance for clients that use TLS.
     pub(crate) tls_listener: Option<TlsListener>,
     pub(crate) started_at: Instant,
@@ -97,7 +97,7 @@ impl Node {
 
     /// The first address for clients without TLS, with the port that was chosen.
     pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
-        self.entrances.iter().filter(|it| !it.is_secure).find_map(|it| it.address.tcp())
+        self.client_listeners.iter().filter(|it| !it.is_secure).find_map(|it| it.address.tcp())
     }
 
     /// Makes the node stop because another process has its identity.

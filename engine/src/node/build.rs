@@ -41,7 +41,11 @@ pub(super) fn build_core(
     data: Option<&Data>,
 ) -> Result<Runtime, OpenError> {
     let mut ring = DataRing::new(&RING, Arc::clone(node.ports[id].bell()))?;
-    assert_eq!(listeners.len(), node.entrances.len(), "a listener's number is its entrance's");
+    assert_eq!(
+        listeners.len(),
+        node.client_listeners.len(),
+        "a listener's number is its entrance's"
+    );
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let io = IoPort::new();
     let open = |index| open_store(index, node, registry, data, &io);

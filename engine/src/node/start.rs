@@ -137,10 +137,10 @@ impl Threads {
         check_descriptors(core_count)?;
         let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
         let secure = tls_listener.as_ref().map(|tls_listener| tls_listener.address).zip(secure);
-        let (entrances, listeners) = Listeners::open(&config, secure)?;
+        let (client_listeners, listeners) = Listeners::open(&config, secure)?;
         let (ports, mailboxes) = ports(core_count)?;
         // The address that other nodes send clients to: rather one without TLS.
-        let served = entrances.iter().find_map(|it| it.address.tcp());
+        let served = client_listeners.iter().find_map(|it| it.address.tcp());
         let started_wall = wall_time();
         let cluster = match &data {
             None => check_alone(&config).map(|()| None)?,
@@ -158,7 +158,7 @@ impl Threads {
             ports,
             layout: Layout { shard_count, core_count },
             places,
-            entrances,
+            client_listeners,
             tls_listener,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),

@@ -26,10 +26,10 @@ impl Server {
     pub(super) fn on_accepted(
         &mut self,
         state: &mut CoreState,
-        (socket, entrance): (OwnedFd, usize),
+        (socket, listener): (OwnedFd, usize),
     ) {
-        let entrance = &state.node.entrances[entrance];
-        let is_secure = entrance.is_secure;
+        let listener = &state.node.client_listeners[listener];
+        let is_secure = listener.is_secure;
         let say = |text: &[u8]| {
             // A new socket has room for a line; if it cannot be sent, the client only sees the
             // connection close.
@@ -42,7 +42,7 @@ impl Server {
             state.counters.connections_rejected += 1;
             return say(b"-ERR max number of clients reached\r\n");
         };
-        let Some(address) = peer_address(&socket, &entrance.address) else { return };
+        let Some(address) = peer_address(&socket, &listener.address) else { return };
         let is_near = address.ip().to_canonical().is_loopback();
         let is_known =
             is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
@@ -134,11 +134,11 @@ fn core_for_newcomer(state: &CoreState) -> Option<usize> {
     strangers.filter(|(count, _)| *count > 0).map(|(_, core)| core)
 }
 
-/// The address of a client that has connected at `entrance`; `None` if it is gone.
-fn peer_address(socket: &OwnedFd, entrance: &ClientAddress) -> Option<ClientAddress> {
-    match entrance {
+/// The address of a client that has connected at `listener`; `None` if it is gone.
+fn peer_address(socket: &OwnedFd, listener: &ClientAddress) -> Option<ClientAddress> {
+    match listener {
         // Clients seldom give their sockets names.
-        ClientAddress::Unix(_) => Some(entrance.clone()),
+        ClientAddress::Unix(_) => Some(listener.clone()),
         ClientAddress::Tcp(_) => {
             let address = rustix::net::getpeername(socket).ok().flatten()?;
             address.try_into().ok().map(ClientAddress::Tcp)
