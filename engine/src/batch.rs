@@ -15,9 +15,9 @@ use gridkv_core::shards::Shards;
 use gridkv_core::wait::{Done, DurablePoints};
 
 use crate::handle::Handle;
-use crate::patience;
 use crate::runtime::mailbox::Message;
 use crate::runtime::{CoreState, Runtime};
+use crate::spin;
 
 enum Operation {
     Get,
@@ -192,7 +192,7 @@ impl Batch {
     /// Like [`Batch::run`], but blocks the calling thread.
     #[must_use]
     pub fn run_blocking(self) -> Vec<Result<BatchResult, Error>> {
-        patience::blocked(|| block_on(self.run()))
+        spin::blocked(|| block_on(self.run()))
     }
 
     fn add(mut self, key: Vec<u8>, operation: Operation) -> Self {

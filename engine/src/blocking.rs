@@ -13,8 +13,8 @@ use gridkv_storage::{LogStats, Stats};
 use crate::changes::{BlockingChanges, ChangeCursor};
 use crate::handle::Handle;
 use crate::health::Health;
-use crate::patience;
 use crate::snapshot::{SnapshotError, SnapshotInfo};
+use crate::spin;
 use crate::walk::BlockingKeys;
 
 /// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
@@ -77,10 +77,10 @@ impl Blocking {
         outcome: Outcome,
         call: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        if patience::is_core() {
+        if spin::is_core() {
             return Err(Error::OnCore.into());
         }
-        patience::blocked(|| match self.limit {
+        spin::blocked(|| match self.limit {
             None => block_on(call),
             Some(limit) => {
                 block_within(limit, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))

@@ -23,10 +23,10 @@ use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::node::Node;
-use crate::patience;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
+use crate::spin;
 
 /// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
 ///
@@ -487,7 +487,7 @@ impl Handle {
 
     /// Waits for an answer of a core: see [`patience`].
     pub(crate) fn wait_for<F: Future + Unpin>(&self, answer: F) -> impl Future<Output = F::Output> {
-        patience::wait_for(self.node.config.idle, answer)
+        spin::wait_for(self.node.config.idle, answer)
     }
 
     /// Like [`Handle::on_shards`], for work on any keys, which waits until none of them is claimed.

@@ -73,7 +73,7 @@ mod metrics;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
-mod patience;
+mod spin;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
 pub use gridkv_core::rdb;

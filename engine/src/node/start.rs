@@ -46,7 +46,7 @@ use crate::server::commands::handlers;
 use crate::server::secure::TlsListener;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
-use crate::{Service, cpus, patience};
+use crate::{Service, cpus, spin};
 
 /// The kernel's list of processors.
 const PROCESSORS: &str = "/sys/devices/system/cpu";
@@ -319,7 +319,7 @@ impl Drop for Threads {
 fn run_core(seat: Seat) {
     let (id, node) = (seat.id, Arc::clone(&seat.node));
     let place = if node.config.is_pinned { Placement::Fixed(seat.cpu) } else { Placement::Unbound };
-    patience::set_core(true);
+    spin::set_core(true);
     if let Some((executor, core)) = seat.build(place, None) {
         note_end(id, &executor.run(core));
     }

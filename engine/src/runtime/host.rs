@@ -24,7 +24,7 @@ use super::pump::Alarms;
 use super::tasks::ShardAccess;
 use crate::node::Node;
 use crate::node::start::{Seat, leave, note_end};
-use crate::patience;
+use crate::spin;
 
 /// How the thread wants the core to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,11 +157,11 @@ impl Hosted {
     /// Starts a core on the present thread; `None` if that failed, which was reported.
     pub(crate) fn start(seat: Seat) -> Option<Self> {
         let (id, node, host) = (seat.id, Arc::clone(&seat.node), Rc::new(Host::new()));
-        patience::set_core(true);
+        spin::set_core(true);
         // Unbound, as threads that this one starts would inherit its processor.
         let Some((executor, core)) = seat.build(Placement::Unbound, Some(Rc::clone(&host))) else {
             leave(id, &node);
-            patience::set_core(false);
+            spin::set_core(false);
             return None;
         };
         let hosted = Self { id, node, host, executor };
@@ -213,6 +213,6 @@ impl Hosted {
     /// Runs the core until the node has quit.
     pub(crate) fn finish(&self) {
         self.run_beside(self.host.ended());
-        patience::set_core(false);
+        spin::set_core(false);
     }
 }

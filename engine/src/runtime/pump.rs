@@ -24,7 +24,7 @@ use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
 use crate::config::Idle;
-use crate::patience::{self, Patience};
+use crate::spin::{self, AdaptiveSpin};
 
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -73,7 +73,7 @@ struct Pump<'a> {
     /// Whether a thread of this process was answered in the latest turn, and may call again at once; whether
     /// waiting for that has paid; and since when the core waits.
     has_called: bool,
-    callers: Patience,
+    callers: AdaptiveSpin,
     looks_since: Option<Instant>,
 }
 
@@ -113,7 +113,7 @@ pub(crate) async fn run(
         expiry_left: 0,
         is_stopping: false,
         has_called: false,
-        callers: Patience::default(),
+        callers: AdaptiveSpin::default(),
         looks_since: None,
     };
     let mut wait = Wait::No;
@@ -228,7 +228,7 @@ impl Pump<'_> {
             return Wait::No;
         }
         let limit = self.sleep_max();
-        if self.runtime.state.settings.idle == Idle::Auto && self.looks_on() {
+        if self.runtime.state.settings.idle == Idle::Auto && self.should_spin() {
             std::hint::spin_loop();
             return Wait::No;
         }
@@ -261,7 +261,7 @@ impl Pump<'_> {
     }
 
     /// Whether to spin for the next call of a thread that was just answered, rather than to sleep.
-    fn looks_on(&mut self) -> bool {
+    fn should_spin(&mut self) -> bool {
         let now = self.runtime.state.now;
         if std::mem::take(&mut self.has_called) {
             if self.looks_since.take().is_some() {
@@ -270,7 +270,7 @@ impl Pump<'_> {
             self.looks_since = self.callers.may_look().then_some(now);
         }
         let Some(since) = self.looks_since else { return false };
-        if now.saturating_duration_since(since) < patience::LOOK {
+        if now.saturating_duration_since(since) < spin::LOOK {
             return true;
         }
         self.callers.lost();

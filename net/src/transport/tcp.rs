@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Listens at an address, over TCP and UDP.
 pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
-    let patience = Patience { peer_timeout: options.peer_timeout, keepalive: options.keepalive };
+    let patience = Timeouts { peer_timeout: options.peer_timeout, keepalive: options.keepalive };
     let listener = listen(options.address)?;
     let waiting = Arc::new(listener.as_fd().try_clone_to_owned()?);
     let datagrams = Udp::bind(options.address)?;
@@ -52,12 +52,12 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// When the kernel gives a connection up. Without this, TCP repeats data for a quarter of an hour, at ever longer
 /// intervals: after a network failure of a minute, a connection stayed silent for most of another.
 #[derive(Clone, Copy)]
-struct Patience {
+struct Timeouts {
     peer_timeout: Duration,
     keepalive: Duration,
 }
 
-impl Patience {
+impl Timeouts {
     fn apply(self, socket: &impl AsFd) -> io::Result<()> {
         sockopt::set_tcp_nodelay(socket, true)?;
         sockopt::set_socket_keepalive(socket, true)?;
@@ -71,7 +71,7 @@ impl Patience {
 struct Tcp {
     listener: TcpListener,
     waiting: Arc<OwnedFd>,
-    patience: Patience,
+    patience: Timeouts,
 }
 
 impl Streams for Tcp {

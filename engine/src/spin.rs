@@ -20,12 +20,12 @@ const SCORE_MAX: i8 = 8;
 
 /// A score of whether spinning has paid.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct AdaptiveSpin {
     score: i8,
     passed_count: u8,
 }
 
-impl Patience {
+impl AdaptiveSpin {
     /// Whether to spin this time.
     pub(crate) const fn may_look(&mut self) -> bool {
         if self.score >= 0 {
@@ -47,7 +47,7 @@ impl Patience {
 }
 
 thread_local! {
-    static PATIENCE: Cell<Patience> = const { Cell::new(Patience { score: 0, passed_count: 0 }) };
+    static SPIN: Cell<AdaptiveSpin> = const { Cell::new(AdaptiveSpin { score: 0, passed_count: 0 }) };
     /// Whether this thread blocks until its one call is answered.
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
     /// Number of calls that this thread has begun to wait for.
@@ -111,8 +111,8 @@ pub(crate) fn wait_for<F: Future + Unpin>(
 }
 
 fn look<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
-    let mut patience = PATIENCE.get();
-    let may_look = idle != Idle::Auto || patience.may_look();
+    let mut spin = SPIN.get();
+    let may_look = idle != Idle::Auto || spin.may_look();
     let mut output = None;
     if may_look {
         let mut context = Context::from_waker(Waker::noop());
@@ -123,9 +123,9 @@ fn look<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
                 Poll::Pending => std::hint::spin_loop(),
             }
         }
-        if output.is_some() { patience.won() } else { patience.lost() }
+        if output.is_some() { spin.won() } else { spin.lost() }
     }
-    PATIENCE.set(patience);
+    SPIN.set(spin);
     output
 }
 
@@ -135,21 +135,21 @@ mod tests {
 
     #[test]
     fn who_looks_in_vain_tries_again_only_now_and_then_until_it_pays() {
-        let mut patience = Patience::default();
+        let mut spin = AdaptiveSpin::default();
         for _ in 0..10 {
-            assert!(patience.may_look());
-            patience.won();
+            assert!(spin.may_look());
+            spin.won();
         }
         let mut looks = 0;
         for _ in 0..1_000 {
-            if patience.may_look() {
+            if spin.may_look() {
                 looks += 1;
-                patience.lost();
+                spin.lost();
             }
         }
         assert!((10..30).contains(&looks), "{looks}");
-        while !patience.may_look() {}
-        patience.won();
-        assert!(patience.may_look() && patience.may_look());
+        while !spin.may_look() {}
+        spin.won();
+        assert!(spin.may_look() && spin.may_look());
     }
 }
