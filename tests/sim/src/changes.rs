@@ -125,14 +125,14 @@ impl World {
                 % self.options.node_count;
             departure.beside = Some(other);
             // The others do not wait for what it has.
-            self.atlas.lose(self.now, node, own);
+            self.loss_tracker.lose(self.now, node, own);
             self.cut_off([node, other]);
         }
         self.trace.say(self.now, || format!("{departure:?}"));
         self.departure = Some(departure);
         if matches!(how, How::IsRemoved | How::IsReplaced) {
             self.stop(node, true);
-            self.atlas.lose(self.now, node, own);
+            self.loss_tracker.lose(self.now, node, own);
             let replaces = if how == How::IsReplaced { format!("n{node}") } else { String::new() };
             self.renew(node, &replaces);
         }
@@ -180,7 +180,7 @@ impl World {
             }
             self.end_departure(departure);
             // Other members have its data.
-            self.atlas.heal(self.now, node, own);
+            self.loss_tracker.heal(self.now, node, own);
             if matches!(how, How::Leaves | How::MayStay | How::Stays | How::IsCutOff) {
                 self.leave_place(node, own);
             }
@@ -216,7 +216,7 @@ impl World {
     fn end_departure(&mut self, departure: Departure) {
         self.departure = None;
         if let Some((node, own)) = departure.lost {
-            self.atlas.heal(self.now, node, own);
+            self.loss_tracker.heal(self.now, node, own);
         }
     }
 
@@ -281,7 +281,7 @@ impl World {
     /// Ends the process of a member that has left. No data is lost, since other members have all of it.
     fn leave_place(&mut self, node: usize, own: Option<NodeId>) {
         self.stop(node, false);
-        self.atlas.heal(self.now, node, own);
+        self.loss_tracker.heal(self.now, node, own);
         self.renew(node, "");
     }
 }

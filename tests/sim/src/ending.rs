@@ -98,7 +98,7 @@ impl World {
         let strangers: Vec<_> = strangers.filter(|id| !own.contains(id)).collect();
         // A late request of its earlier process can mark a member as behind that has lost nothing (seed 0x4c12c). The
         // members cannot know that, and refuse the removal. All acknowledged writes must survive it nevertheless.
-        let is_doubted = |node: &u16| self.atlas.open().all(|(_, lost)| lost.0 != *node);
+        let is_doubted = |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
         let accepts_loss = !self.options.is_within_promise || newest.behind.iter().any(is_doubted);
         for id in strangers {
             self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
@@ -291,7 +291,7 @@ impl World {
             self.report.add("disk: slow operations", counts.slow_count);
             self.report.add("disk: blocks lost", counts.lost_block_count + counts.torn_block_count);
         }
-        let lost = self.atlas.count() as u64;
+        let lost = self.loss_tracker.count() as u64;
         self.report.add("stores lost", lost);
     }
 }

@@ -21,7 +21,7 @@
 //! | `trouble`, `moments` | faults, and those at the worst moments |
 //! | `backup` | backups of all nodes |
 //! | [`scale`] | the cost of large clusters |
-//! | `atlas` | lost data, and the limit of losses at one time |
+//! | `loss_tracker` | lost data, and the limit of losses at one time |
 //! | `majority` | a majority without the other nodes |
 //! | `changes` | members that come and go |
 //! | `cuts` | tests of chosen cuts between nodes |
@@ -35,7 +35,6 @@
 #![forbid(unsafe_code)]
 
 mod afterlife;
-mod atlas;
 mod backup;
 mod changes;
 mod clients;
@@ -49,6 +48,7 @@ mod event;
 mod history;
 mod life;
 mod linear;
+mod loss_tracker;
 mod mail;
 mod majority;
 mod moments;

@@ -52,7 +52,7 @@ impl World {
         let has_lost = |store: &dyn Storage| store.log_stats().is_some_and(|it| it.lost_count > 0);
         if stores.iter().any(|store| has_lost(&**store)) {
             it.is_set_back = true;
-            self.atlas.lose(self.now, node, it.own);
+            self.loss_tracker.lose(self.now, node, it.own);
         }
         let seed = seed("coordinator");
         replicas_keep_what_they_confirm(self, node, &mut stores);
@@ -172,7 +172,7 @@ impl World {
         if it.disks.is_empty() || self.options.durability != Durability::Commit {
             // The node lacks data that was not on disk yet, and knows that.
             it.store += 1 << 20;
-            self.atlas.lose(self.now, node, it.own);
+            self.loss_tracker.lose(self.now, node, it.own);
         }
         // The process is dropped after its disk is cut off, so it cannot write any more.
         drop(process);
@@ -202,7 +202,7 @@ impl World {
             it.store += 1 << 20;
             (it.is_set_back, it.is_rotten) = (false, false);
             it.disks = new_disks(&self.options, node, it.store);
-            self.atlas.lose(self.now, node, it.own);
+            self.loss_tracker.lose(self.now, node, it.own);
         }
     }
 

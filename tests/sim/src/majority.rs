@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::atlas::MAJORITY_MAX;
 use super::changes::Departure;
 use super::history::Kind;
+use super::loss_tracker::MAJORITY_MAX;
 use super::world::World;
 use gridkv_cluster::replication::Level;
 
@@ -79,7 +79,7 @@ impl World {
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch)?;
         let is_member = |node: &usize| newest.member(self.nodes[*node].id(*node)).is_some();
-        let mut others: BTreeSet<usize> = self.atlas.open().map(|(node, _)| node).collect();
+        let mut others: BTreeSet<usize> = self.loss_tracker.open().map(|(node, _)| node).collect();
         others.extend((0..options.node_count).filter(|node| !is_member(node)));
         // A node whose log has failed takes no writes until it is restarted.
         others.extend((0..options.node_count).filter(|node| self.nodes[*node].is_doomed));
@@ -89,7 +89,7 @@ impl World {
         let can_spare = |set: &[u16]| set.is_empty() || (set.len() - 1) / 2 >= spare;
         let is_young =
             newest.slots.iter().any(|run| !can_spare(&run.present) || !can_spare(&run.next));
-        let lost_count = self.atlas.open().count();
+        let lost_count = self.loss_tracker.open().count();
         if others.len().max(lost_count) > spare
             || is_young
             || newest.members.len() < options.node_count

@@ -74,7 +74,10 @@ impl World {
         if !self.trouble.is_on() || !is_same || self.now >= copy.until {
             return;
         }
-        if !self.may_lose(node) || self.atlas.open().count() > 0 || !self.is_remembered(&copy) {
+        if !self.may_lose(node)
+            || self.loss_tracker.open().count() > 0
+            || !self.is_remembered(&copy)
+        {
             return self.after(LOOK_EVERY, Event::Mend(Mend::RollBack(copy)));
         }
         self.trouble.rest_until(self.now + PATIENCE);
@@ -94,7 +97,7 @@ impl World {
         it.disks = copy.images.iter().enumerate().map(disk).collect();
         it.kept = copy.kept;
         it.is_set_back = true;
-        self.atlas.lose(self.now, node, it.own);
+        self.loss_tracker.lose(self.now, node, it.own);
         self.start_later(node, 60);
     }
 

@@ -62,7 +62,7 @@ impl World {
         self.rot_records(node, "records that rot at rest", rng);
         let it = &mut self.nodes[node];
         it.is_rotten = true;
-        self.atlas.lose(self.now, node, it.own);
+        self.loss_tracker.lose(self.now, node, it.own);
     }
 
     /// Damages the last records of some keys.

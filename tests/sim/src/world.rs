@@ -23,7 +23,6 @@ use gridkv_cluster::{Instant, MemberId, Mutation, NodeId, Now, WallTime};
 use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::atlas::Atlas;
 use super::backup::Backups;
 use super::changes::Departure;
 use super::clients::Clients;
@@ -31,6 +30,7 @@ use super::effect::{Effect, Frame, Way};
 use super::event::{Control, Event, Scheduled};
 use super::history::Ledger;
 use super::life::new_disks;
+use super::loss_tracker::LossTracker;
 use super::network::{Network, Sent, USER_TIMEOUT, first_address};
 use super::options::{Backend, Options};
 use super::process::{Port, Process};
@@ -124,7 +124,7 @@ pub(super) struct World {
     pub(super) backups: Backups,
     /// The departure under way.
     pub(super) departure: Option<Departure>,
-    pub(super) atlas: Atlas,
+    pub(super) loss_tracker: LossTracker,
     pub(super) watch: Watch,
     pub(super) report: Report,
     pub(super) trace: Trace,
@@ -147,7 +147,7 @@ impl World {
             trouble: Trouble::new(&options),
             backups: Backups::default(),
             departure: None,
-            atlas: Atlas::default(),
+            loss_tracker: LossTracker::default(),
             watch: Watch::default(),
             report: Report::default(),
             trace: Trace::new(log),

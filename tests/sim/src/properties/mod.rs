@@ -109,7 +109,7 @@ fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
     // stored the key.
     let placements = &world.watch.placements;
     let keeps = |own| placements.values().any(|it| it.replicas(token).contains(&own));
-    let lost = world.atlas.most_at_once(operation.invoked, keeps);
+    let lost = world.loss_tracker.most_at_once(operation.invoked, keeps);
     let is_promised = world.options.is_within_promise && needed > world.spare_count();
     assert!(lost < needed || !is_promised, "more went wrong than was to: {lost}");
     lost < needed

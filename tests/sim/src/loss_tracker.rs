@@ -1,7 +1,7 @@
 //! Tracks the nodes that have lost data and have not fetched it from others yet.
 //!
 //! An acknowledged write survives while the replicas that lose their stores at one time are fewer
-//! than those that had to have it ([`Atlas::most_at_once`]). Most runs stay within this limit: no
+//! than those that had to have it ([`LossTracker::most_at_once`]). Most runs stay within this limit: no
 //! fault may take one more copy than a quorum can do without ([`World::may_lose`]). Then every
 //! write of a majority must be there at the end, however often each single node fails.
 
@@ -28,11 +28,11 @@ struct Loss {
 
 /// The losses of a run.
 #[derive(Default)]
-pub(super) struct Atlas {
+pub(super) struct LossTracker {
     losses: Vec<Loss>,
 }
 
-impl Atlas {
+impl LossTracker {
     /// Notes that a member lacks data. A node that was no member has acknowledged nothing.
     pub(super) fn lose(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
         let Some(own) = own else { return };
@@ -104,7 +104,7 @@ impl World {
         let it = &self.nodes[node];
         let own = it.process.as_ref().and_then(|process| process.own()).or(it.own);
         let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != own;
-        let others = self.atlas.open().filter(is_other).count() + self.doomed_beside(node);
+        let others = self.loss_tracker.open().filter(is_other).count() + self.doomed_beside(node);
         let is_alone = own.is_some_and(|own| self.is_only_copy(own));
         !is_alone && (!self.options.is_within_promise || others < self.present_spare_count())
     }
@@ -146,10 +146,10 @@ impl World {
         }
         let it = &self.nodes[node];
         let Some(process) = it.process.as_ref().filter(|_| !it.is_rotten) else { return };
-        let Some(own) = process.own().filter(|_| self.atlas.is_open(node)) else { return };
+        let Some(own) = process.own().filter(|_| self.loss_tracker.is_open(node)) else { return };
         let is_behind = process.topology().is_none_or(|it| it.behind.contains(&own.0));
         if process.replica_state() == ReplicaState::Serving && !is_behind {
-            self.atlas.heal(self.now, node, Some(own));
+            self.loss_tracker.heal(self.now, node, Some(own));
         }
     }
 }
@@ -164,19 +164,19 @@ mod tests {
     #[test]
     fn losses_count_together_only_while_both_are_open() {
         let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
-        let mut atlas = Atlas::default();
-        atlas.lose(at(1), 0, Some(NodeId(1)));
-        atlas.lose(at(2), 0, Some(NodeId(1)));
-        assert_eq!(atlas.most_at_once(at(0), |_| true), 1);
-        atlas.heal(at(3), 0, Some(NodeId(1)));
-        atlas.lose(at(4), 1, Some(NodeId(2)));
-        assert_eq!(atlas.most_at_once(at(0), |_| true), 1);
-        assert_eq!(atlas.most_at_once(at(0), |own| own == NodeId(3)), 0);
-        atlas.lose(at(5), 2, Some(NodeId(3)));
-        atlas.lose(at(5), 3, None);
-        assert_eq!(atlas.most_at_once(at(0), |_| true), 2);
-        atlas.heal(at(6), 1, Some(NodeId(2)));
-        assert_eq!(atlas.most_at_once(at(6), |_| true), 1);
-        assert_eq!(atlas.open().collect::<Vec<_>>(), [(2, NodeId(3))]);
+        let mut loss_tracker = LossTracker::default();
+        loss_tracker.lose(at(1), 0, Some(NodeId(1)));
+        loss_tracker.lose(at(2), 0, Some(NodeId(1)));
+        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 1);
+        loss_tracker.heal(at(3), 0, Some(NodeId(1)));
+        loss_tracker.lose(at(4), 1, Some(NodeId(2)));
+        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 1);
+        assert_eq!(loss_tracker.most_at_once(at(0), |own| own == NodeId(3)), 0);
+        loss_tracker.lose(at(5), 2, Some(NodeId(3)));
+        loss_tracker.lose(at(5), 3, None);
+        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 2);
+        loss_tracker.heal(at(6), 1, Some(NodeId(2)));
+        assert_eq!(loss_tracker.most_at_once(at(6), |_| true), 1);
+        assert_eq!(loss_tracker.open().collect::<Vec<_>>(), [(2, NodeId(3))]);
     }
 }
