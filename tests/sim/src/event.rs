@@ -3,7 +3,7 @@
 use gridkv_cluster::Instant;
 
 use super::process::Port;
-use super::trouble::{Fault, Mend};
+use super::trouble::{Fault, Heal};
 
 /// A message of the agreement, or an exchange of the membership protocol.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub(super) enum Event {
     /// A fault begins.
     Fault(Fault),
     /// A fault ends.
-    Mend(Mend),
+    Heal(Heal),
     /// The operator checks the progress of a change of the members.
     Operator,
 }
@@ -82,7 +82,7 @@ impl Event {
             Self::Lost { initiator, .. } | Self::Connect { initiator, .. } => Some(initiator.0),
             Self::WriteLate(node) => Some(node),
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadEnding(_) => None,
-            Self::Fault(_) | Self::Mend(_) | Self::Operator | Self::Backup => None,
+            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup => None,
         }
     }
 }

@@ -9,7 +9,7 @@ use gridkv_cluster::replication::Level;
 
 use super::event::Event;
 use super::process::Port;
-use super::trouble::Mend;
+use super::trouble::Heal;
 use super::world::World;
 
 /// Most power cuts of a run that are aimed at a write which loses.
@@ -77,7 +77,7 @@ impl World {
         let peer = (node + self.trouble.rng.usize(1..count)) % count;
         let cuts = self.cut_around(&[peer]);
         let time = Duration::from_millis(20) + self.trouble.up_to(1_000);
-        self.after(time, Event::Mend(Mend::Missed { node, peer, cuts }));
+        self.after(time, Event::Heal(Heal::Missed { node, peer, cuts }));
         // A key that nobody else uses: its write has the answer of the node, and waits for the peer.
         self.write_beside(self.options.key_count + 6, Level::All);
     }
@@ -92,7 +92,7 @@ impl World {
             if self.trouble.rng.u8(..3) == 0 {
                 // Writes that the lost store has confirmed wait for the peer until the new store is known.
                 let time = Duration::from_millis(100) + self.trouble.up_to(1_000);
-                return self.after(time, Event::Mend(Mend::Cuts(cuts.to_vec())));
+                return self.after(time, Event::Heal(Heal::Cuts(cuts.to_vec())));
             }
             // Otherwise the peer would get at once what waits in its connections.
             for from in (0..self.options.node_count).filter(|it| *it != peer) {

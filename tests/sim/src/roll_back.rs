@@ -14,7 +14,7 @@ use gridkv_storage::disk::{Faults, Image, SimulatedDisk};
 use super::event::Event;
 use super::process::Process;
 use super::stream::seed_of;
-use super::trouble::Mend;
+use super::trouble::Heal;
 use super::world::World;
 
 /// Time for the node and the others to discover it.
@@ -61,7 +61,7 @@ impl World {
     pub(super) fn copy_disks(&mut self, node: usize) -> bool {
         let Some(copy) = self.copy_of(node) else { return false };
         let time = self.trouble.up_to(4_000);
-        self.after(time, Event::Mend(Mend::RollBack(copy)));
+        self.after(time, Event::Heal(Heal::RollBack(copy)));
         true
     }
 
@@ -78,7 +78,7 @@ impl World {
             || self.loss_tracker.open().count() > 0
             || !self.is_remembered(&copy)
         {
-            return self.after(LOOK_EVERY, Event::Mend(Mend::RollBack(copy)));
+            return self.after(LOOK_EVERY, Event::Heal(Heal::RollBack(copy)));
         }
         self.trouble.rest_until(self.now + PATIENCE);
         self.set_back(copy);

@@ -89,7 +89,7 @@ impl Fault {
 
 /// The end of a fault.
 #[derive(Debug)]
-pub(super) enum Mend {
+pub(super) enum Heal {
     Cuts(Vec<(usize, usize)>),
     /// Data on a connection was not acknowledged for so long that the kernel gives the connection up.
     Unheard((Port, Port), u64),
@@ -233,12 +233,12 @@ impl World {
             Fault::Stall => {
                 self.network.stalls[node] = self.trouble.up_to(3_000);
                 let time = self.trouble.up_to(8_000);
-                self.after(time, Event::Mend(Mend::Stall(node)));
+                self.after(time, Event::Heal(Heal::Stall(node)));
             }
             Fault::Deaf => {
                 self.network.deaf[node] += 1;
                 let time = self.trouble.up_to(3_000);
-                self.after(time, Event::Mend(Mend::Deaf(node)));
+                self.after(time, Event::Heal(Heal::Deaf(node)));
             }
             Fault::Jump => self.jump(node),
             Fault::WildJump => return self.jump_far(node),
@@ -270,7 +270,7 @@ impl World {
         if other != node && self.trouble.rng.bool() {
             self.network.deaf[other] += 1;
             let time = Duration::from_millis(300) + self.trouble.up_to(2_000);
-            self.after(time, Event::Mend(Mend::Deaf(other)));
+            self.after(time, Event::Heal(Heal::Deaf(other)));
             self.report.count("flushes that one node hears of late");
         }
     }
@@ -350,7 +350,7 @@ impl World {
         }
         self.trace.say(self.now, || format!("cut: {cuts:?}"));
         let time = self.trouble.up_to(20_000);
-        self.after(time, Event::Mend(Mend::Cuts(cuts)));
+        self.after(time, Event::Heal(Heal::Cuts(cuts)));
     }
 
     /// Cuts nodes off from all others.
@@ -368,7 +368,7 @@ impl World {
     pub(super) fn cut_off(&mut self, two: [usize; 2]) {
         let cuts = self.cut_around(&two);
         let time = Duration::from_secs(1) + self.trouble.up_to(8_000);
-        self.after(time, Event::Mend(Mend::Cuts(cuts)));
+        self.after(time, Event::Heal(Heal::Cuts(cuts)));
     }
 
     pub(super) fn repair_cuts(&mut self, cuts: &[(usize, usize)]) {
@@ -399,7 +399,7 @@ impl World {
         let generation = link.generation;
         // At most the time for which the kernel waits for an acknowledgement.
         let time = self.trouble.up_to(3_000);
-        self.after(time, Event::Mend(Mend::HalfOpen(ends, generation)));
+        self.after(time, Event::Heal(Heal::HalfOpen(ends, generation)));
         true
     }
 
@@ -449,7 +449,7 @@ impl World {
         let ms = self.trouble.rng.i64(-3_600_000..3_600_000);
         self.nodes[node].clock_ms += ms;
         let time = self.trouble.up_to(10_000);
-        self.after(time, Event::Mend(Mend::Clock(node, -ms)));
+        self.after(time, Event::Heal(Heal::Clock(node, -ms)));
         true
     }
 
@@ -469,7 +469,7 @@ impl World {
         // All shards of a node are on one disk.
         self.nodes[node].disks.iter().for_each(|disk| disk.set_faults(faults));
         let time = self.trouble.up_to(12_000);
-        self.after(time, Event::Mend(Mend::Disk(node)));
+        self.after(time, Event::Heal(Heal::Disk(node)));
     }
 
     /// Schedules the restart of a node whose log has failed, together with its machine.
@@ -478,37 +478,37 @@ impl World {
         let time = self.trouble.up_to(4_000);
         let run = self.nodes[node].run;
         self.nodes[node].is_doomed = true;
-        self.after(time, Event::Mend(Mend::Doomed(node, run)));
+        self.after(time, Event::Heal(Heal::Doomed(node, run)));
     }
 
-    pub(super) fn on_mend(&mut self, mend: Mend) {
+    pub(super) fn on_mend(&mut self, mend: Heal) {
         match mend {
             // After the end of all faults there are no cuts.
-            Mend::Cuts(_) | Mend::Missed { .. } if !self.trouble.is_on => {}
-            Mend::Unheard(ends, generation) => self.give_up_link(ends, generation),
-            Mend::Cuts(cuts) => self.repair_cuts(&cuts),
-            Mend::Missed { node, peer, cuts } => self.lose_latest((node, peer), &cuts),
-            Mend::HalfOpen(ends, generation) => {
+            Heal::Cuts(_) | Heal::Missed { .. } if !self.trouble.is_on => {}
+            Heal::Unheard(ends, generation) => self.give_up_link(ends, generation),
+            Heal::Cuts(cuts) => self.repair_cuts(&cuts),
+            Heal::Missed { node, peer, cuts } => self.lose_latest((node, peer), &cuts),
+            Heal::HalfOpen(ends, generation) => {
                 if self.network.links[&ends].generation == generation {
                     self.break_link(ends, Duration::from_millis(100));
                 }
             }
-            Mend::Stall(node) => self.network.stalls[node] = Duration::ZERO,
-            Mend::Deaf(node) => {
+            Heal::Stall(node) => self.network.stalls[node] = Duration::ZERO,
+            Heal::Deaf(node) => {
                 let deaf = &mut self.network.deaf[node];
                 *deaf = deaf.saturating_sub(1);
             }
             // After the end of all faults the clocks are right again.
-            Mend::Clock(node, ms) if self.trouble.is_on => self.nodes[node].clock_ms += ms,
-            Mend::Clock(..) => {}
-            Mend::RollBack(copy) => self.roll_back(copy),
-            Mend::Disk(node) => {
+            Heal::Clock(node, ms) if self.trouble.is_on => self.nodes[node].clock_ms += ms,
+            Heal::Clock(..) => {}
+            Heal::RollBack(copy) => self.roll_back(copy),
+            Heal::Disk(node) => {
                 self.nodes[node].mend_disks();
             }
-            Mend::Doomed(node, run) => {
+            Heal::Doomed(node, run) => {
                 if self.nodes[node].run == run && !self.may_stop(node) {
                     let time = Duration::from_millis(500);
-                    self.after(time, Event::Mend(Mend::Doomed(node, run)));
+                    self.after(time, Event::Heal(Heal::Doomed(node, run)));
                 } else if self.nodes[node].run == run && self.nodes[node].process.is_some() {
                     self.nodes[node].mend_disks();
                     self.stop(node, true);

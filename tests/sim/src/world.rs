@@ -39,7 +39,7 @@ use super::properties::watch::Watch;
 use super::report::Report;
 use super::stream::stream;
 use super::trace::Trace;
-use super::trouble::{Mend, Trouble};
+use super::trouble::{Heal, Trouble};
 
 /// Wall clock at the start, in milliseconds since 1970.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
@@ -237,7 +237,7 @@ impl World {
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),
-            Event::Mend(mend) => self.on_mend(mend),
+            Event::Heal(mend) => self.on_mend(mend),
             Event::Operator => self.see_to_departure(),
         }
     }
@@ -299,7 +299,7 @@ impl World {
                 // Frames behind a cut are sent again when it is repaired, if that is soon enough.
                 frames.is_scheduled = false;
                 if is_cut && !frames.frames.is_empty() {
-                    self.after(USER_TIMEOUT, Event::Mend(Mend::Unheard(ends, generation)));
+                    self.after(USER_TIMEOUT, Event::Heal(Heal::Unheard(ends, generation)));
                 }
                 return;
             }
