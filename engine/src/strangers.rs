@@ -59,7 +59,7 @@ impl Network {
 }
 
 #[derive(Debug)]
-struct Stranger<T> {
+struct UnidentifiedPeer<T> {
     network: Network,
     is_known: bool,
     /// Numbers grow with each stranger.
@@ -69,9 +69,9 @@ struct Stranger<T> {
 
 /// The strangers of a listener, by a key that their owner chooses.
 #[derive(Debug)]
-pub(crate) struct Strangers<K, T> {
+pub(crate) struct UnidentifiedPeers<K, T> {
     pub(crate) rules: Rules,
-    all: BTreeMap<K, Stranger<T>>,
+    all: BTreeMap<K, UnidentifiedPeer<T>>,
     by_age: BTreeMap<u64, K>,
     /// Those that have sent nothing, by age.
     silent: BTreeMap<u64, K>,
@@ -93,7 +93,7 @@ struct Places<K> {
     fullest: BTreeSet<(usize, Reverse<u64>, Network)>,
 }
 
-impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> Strangers<K, T> {
+impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers<K, T> {
     pub(crate) fn new(rules: Rules) -> Self {
         let places = || Places { len: 0, by_network: BTreeMap::new(), fullest: BTreeSet::new() };
         Self {
@@ -129,7 +129,8 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> Strangers<K, T> {
         self.turn_away(gone.len());
         let (number, is_known) = (self.next_number, origin.is_known);
         self.next_number += 1;
-        let before = self.all.insert(key, Stranger { network, is_known, number, since: now });
+        let before =
+            self.all.insert(key, UnidentifiedPeer { network, is_known, number, since: now });
         assert!(before.is_none(), "a stranger comes once");
         self.by_age.insert(number, key);
         self.silent.insert(number, key);
@@ -175,7 +176,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> Strangers<K, T> {
 
     /// Removes one that has proven itself, or is gone. Returns whether it was a stranger.
     pub(crate) fn remove(&mut self, key: K) -> bool {
-        let Some(Stranger { network, is_known, number, .. }) = self.all.remove(&key) else {
+        let Some(UnidentifiedPeer { network, is_known, number, .. }) = self.all.remove(&key) else {
             return false;
         };
         self.by_age.remove(&number);
@@ -184,7 +185,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> Strangers<K, T> {
         true
     }
 
-    /// The time of the next call of [`Strangers::expire`], if nothing happens before.
+    /// The time of the next call of [`UnidentifiedPeers::expire`], if nothing happens before.
     pub(crate) fn due_at(&self) -> Option<T> {
         let since = |key: &K| self.all[key].since;
         let late = self.by_age.values().next().map(|key| since(key) + self.rules.patience);
@@ -269,8 +270,8 @@ mod tests {
 
     const NOBODY: [u32; 0] = [];
 
-    fn strangers() -> Strangers<u32, Instant> {
-        Strangers::new(RULES)
+    fn strangers() -> UnidentifiedPeers<u32, Instant> {
+        UnidentifiedPeers::new(RULES)
     }
 
     fn at(ms: u64) -> Instant {

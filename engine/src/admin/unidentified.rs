@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::net::RecvFlags;
 
 use super::PROBES;
-use crate::strangers::{Origin, Rules, Strangers};
+use crate::strangers::{Origin, Rules, UnidentifiedPeers};
 
 const RULES: Rules = Rules {
     count_max: 256,
@@ -29,7 +29,7 @@ pub(super) struct UnidentifiedClients {
 }
 
 struct Waiting {
-    strangers: Strangers<u64, Instant>,
+    strangers: UnidentifiedPeers<u64, Instant>,
     sockets: BTreeMap<u64, TcpStream>,
     next: u64,
 }
@@ -61,7 +61,7 @@ impl Waiting {
 
 impl UnidentifiedClients {
     pub(super) fn new() -> Self {
-        let strangers = Strangers::new(RULES);
+        let strangers = UnidentifiedPeers::new(RULES);
         let waiting = Waiting { strangers, sockets: BTreeMap::new(), next: 0 };
         Self { waiting: Mutex::new(waiting), has_changed: Condvar::new() }
     }

@@ -26,7 +26,7 @@ use super::link::{Link, State};
 use super::links::{Links, close, random};
 use super::peers::rules;
 use crate::runtime::mailbox::Message;
-use crate::strangers::{Origin, Strangers};
+use crate::strangers::{Origin, UnidentifiedPeers};
 
 /// Shortest interval between log messages about errors of strangers.
 const TELL_EVERY: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ struct Arrival {
 
 /// The peers that have not said yet which shard they want.
 pub(crate) struct Arrivals {
-    strangers: Strangers<u32, Instant>,
+    strangers: UnidentifiedPeers<u32, Instant>,
     waiting: BTreeMap<u32, Arrival>,
     /// Peers of whose preamble a part has arrived, in the order of time. That part stays readable in the
     /// socket, so the kernel would tell of it again and again: the socket is read anew at this time.
@@ -54,7 +54,7 @@ pub(crate) struct Arrivals {
 impl Arrivals {
     pub(super) fn new(patience: Duration) -> Self {
         Self {
-            strangers: Strangers::new(rules(patience)),
+            strangers: UnidentifiedPeers::new(rules(patience)),
             waiting: BTreeMap::new(),
             looks: VecDeque::new(),
             may_tell_at: Instant::ZERO,
@@ -82,7 +82,7 @@ impl Arrivals {
 }
 
 /// Logs now and then how many strangers had to go.
-fn tell_turned_away<K: Copy + Ord>(strangers: &mut Strangers<K, Instant>, now: Instant) {
+fn tell_turned_away<K: Copy + Ord>(strangers: &mut UnidentifiedPeers<K, Instant>, now: Instant) {
     if let Some(count) = strangers.report(now) {
         tracing::warn!(
             count,

@@ -35,7 +35,7 @@ use super::link::{Link, State, Target, WAITING_BYTES_MAX};
 use super::link_log::LinkLog;
 use super::peers::{Figures, Traffic, rules};
 use super::transport::Carrier;
-use crate::strangers::Strangers;
+use crate::strangers::UnidentifiedPeers;
 
 /// Time for the last message to a peer that is refused, which has the reason.
 const LAST_WORDS: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ pub(crate) struct Links {
     /// timer together.
     pub(super) unopened: BTreeSet<LinkId>,
     /// Links of peers that have connected, and have not proven who they are.
-    pub(super) strangers: Strangers<LinkId, Instant>,
+    pub(super) strangers: UnidentifiedPeers<LinkId, Instant>,
     by_target: BTreeMap<Target, LinkId>,
     /// By the connection's slot.
     by_slot: Vec<Option<(ConnectionId, LinkId)>>,
@@ -101,7 +101,7 @@ impl Links {
         Self {
             local,
             hello,
-            strangers: Strangers::new(rules(carrier.connect_timeout)),
+            strangers: UnidentifiedPeers::new(rules(carrier.connect_timeout)),
             carrier,
             links: BTreeMap::new(),
             unopened: BTreeSet::new(),

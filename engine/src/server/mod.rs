@@ -34,7 +34,7 @@ use crate::cluster::LinkEvent;
 use crate::runtime::CoreState;
 use crate::runtime::latencies::Held;
 use crate::runtime::waits::Reason;
-use crate::strangers::Strangers;
+use crate::strangers::UnidentifiedPeers;
 
 /// Time for which a closed connection may still send before it is cut off.
 const LINGER: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub(crate) struct Server {
     beginning: VecDeque<ConnectionId>,
     input_bytes: usize,
     /// Clients that have not logged in, where a password is needed, and their part of `input_bytes`.
-    strangers: Strangers<ConnectionId, Instant>,
+    strangers: UnidentifiedPeers<ConnectionId, Instant>,
     stranger_bytes: usize,
     /// Bytes of unread replies, of all clients.
     unread: Unread,

@@ -19,17 +19,17 @@ use super::session::{Phase, Session};
 use crate::config::ClientAddress;
 use crate::runtime::CoreState;
 use crate::runtime::mailbox::Port;
-use crate::strangers::{Origin, Rules, Strangers};
+use crate::strangers::{Origin, Rules, UnidentifiedPeers};
 
 /// Most bytes of unfinished requests of all strangers of a core.
 const STRANGER_BYTES_MAX: usize = 4 << 20;
 
 /// The strangers of one core.
-pub(super) fn none() -> Strangers<ConnectionId, Instant> {
+pub(super) fn none() -> UnidentifiedPeers<ConnectionId, Instant> {
     // The numbers follow from `max_clients`, with each newcomer.
     let (count_max, patience) = (usize::MAX, BEGINNING_MAX);
     let rules = Rules { count_max, count_per_address: count_max, silence_max: patience, patience };
-    Strangers::new(rules)
+    UnidentifiedPeers::new(rules)
 }
 
 impl Server {
