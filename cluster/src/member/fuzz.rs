@@ -78,7 +78,7 @@ impl Rig {
             12 => Input::Heard(address(source), Epoch(source.number())),
             _ if source.is_rare(16) => Input::Leave,
             _ if source.is_rare(4) => Input::Seeds(vec![address(source), member_address(source)]),
-            _ => Input::Twin(address(source)),
+            _ => Input::DuplicateIdentity(address(source)),
         };
         self.member.handle(self.now, input);
         self.drain();

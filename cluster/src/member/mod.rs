@@ -99,7 +99,7 @@ pub enum Input<'a> {
     /// The node at this address says that it belongs to a cluster of this name, in this epoch.
     Heard(SocketAddr, Epoch),
     /// A process at this address seems to have this node's identity.
-    Twin(SocketAddr),
+    DuplicateIdentity(SocketAddr),
     /// The new addresses of the seeds: a host name may resolve to others over time.
     Seeds(Vec<SocketAddr>),
     /// Leave: other members are told.
@@ -298,7 +298,9 @@ impl Member {
                 self.tell_swim(now, swim::Input::Exchange { sender, bytes });
             }
             Input::HeardByLink(id) => self.tell_swim(now, swim::Input::HeardByLink(id)),
-            Input::Twin(address) => self.tell_swim(now, swim::Input::Twin(address)),
+            Input::DuplicateIdentity(address) => {
+                self.tell_swim(now, swim::Input::DuplicateIdentity(address))
+            }
             Input::Leave => self.tell_swim(now, swim::Input::Leave),
             Input::Seeds(seeds) => self.on_seeds(now, seeds),
             Input::Request(via, sender, request) => self.on_request(now, via, sender, request),

@@ -47,7 +47,7 @@ pub enum Input<'a> {
         member_count: usize,
     },
     /// A process at this address seems to have this node's identity; the machine asks it.
-    Twin(SocketAddr),
+    DuplicateIdentity(SocketAddr),
 }
 
 /// An action for the driver, or news for it.

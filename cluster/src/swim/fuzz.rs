@@ -87,7 +87,7 @@ fn whatever_comes(source: &mut Source<'_>) {
             }
             7..=8 => Input::Exchange { sender: Sender::Unproven, bytes: &bytes },
             9 => Input::Join(&seeds),
-            10 => Input::Twin(address(source)),
+            10 => Input::DuplicateIdentity(address(source)),
             _ if source.is_rare(32) => Input::Leave,
             _ => Input::Topology { epoch: source.number(), member_count: 5 },
         };

@@ -42,7 +42,7 @@ impl Swim {
     pub(super) fn on_datagram(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
         if header.sender.id == self.own.id {
-            self.on_twin(from, packet);
+            self.on_duplicate(from, packet);
             return;
         }
         let way = match packet.body {
@@ -74,7 +74,7 @@ impl Swim {
     pub(super) fn on_exchange(&mut self, packet: &Packet) {
         let sender = &packet.header.sender;
         if sender.id == self.own.id {
-            self.on_twin(sender.address, packet);
+            self.on_duplicate(sender.address, packet);
             return;
         }
         // A newcomer learns the list that every member knows: none of it is news.
@@ -311,12 +311,12 @@ impl Swim {
     fn hear_of_self(&mut self, claim: &Member) -> bool {
         let (theirs, mine) = (claim.rank(), self.me.rank());
         if theirs.process > mine.process && claim.address != self.own.address {
-            self.doubt_twin(claim);
+            self.doubt_duplicate(claim);
             return false;
         }
         if theirs.process < mine.process {
             if claim.state.is_live() && claim.address != self.own.address {
-                self.doubt_twin(claim);
+                self.doubt_duplicate(claim);
             }
             return true;
         }

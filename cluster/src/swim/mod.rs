@@ -48,6 +48,7 @@
 
 mod config;
 mod contact;
+mod duplicate;
 mod event;
 #[cfg(test)]
 pub(crate) mod fuzz;
@@ -58,7 +59,6 @@ mod probe;
 mod roster;
 mod rumors;
 mod suspicion;
-mod twin;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -92,7 +92,7 @@ pub struct Swim {
     suspicions: BTreeMap<MemberId, Suspicion>,
     probes: probe::Probes,
     contact: contact::Contact,
-    twin: Option<twin::Check>,
+    duplicate: Option<duplicate::Check>,
     /// The times when live members were last heard by their links.
     links_heard: BTreeMap<MemberId, Instant>,
     gossip_at: Option<Instant>,
@@ -131,7 +131,7 @@ impl Swim {
             suspicions: BTreeMap::new(),
             probes,
             contact,
-            twin: None,
+            duplicate: None,
             links_heard: BTreeMap::new(),
             gossip_at: None,
             health: 0,
@@ -174,7 +174,7 @@ impl Swim {
             Input::Topology { epoch, member_count } => {
                 (self.epoch, self.contact.member_count) = (epoch, member_count);
             }
-            Input::Twin(address) => self.suspect_twin(address),
+            Input::DuplicateIdentity(address) => self.suspect_duplicate(address),
         }
         self.schedule_gossip();
         self.assert_invariants();
@@ -199,7 +199,7 @@ impl Swim {
             self.contact.timeout(is_accompanied, self.roster.dead_count() > 0),
             self.suspicions.values().map(|it| it.deadline(&self.config)).min(),
             self.roster.forget_at(),
-            self.twin.as_ref().and_then(twin::Check::timeout),
+            self.duplicate.as_ref().and_then(duplicate::Check::timeout),
         ];
         times.into_iter().flatten().min()
     }
@@ -238,7 +238,7 @@ impl Swim {
         self.run_probes();
         self.end_suspicions();
         self.run_contact();
-        self.run_twin_check();
+        self.run_duplicate_check();
         while let Some(id) = self.roster.forget(self.now) {
             self.on_forgotten(id);
         }
@@ -279,7 +279,7 @@ impl Swim {
         self.stats.pause_count += 1;
         self.sicken(1);
         self.probes.start_afresh(now);
-        self.twin = None;
+        self.duplicate = None;
         for suspicion in self.suspicions.values_mut() {
             suspicion.postpone(late);
         }

@@ -488,8 +488,10 @@ impl Runtime {
     }
 
     /// Asks which node is at an address where this node's own key was seen.
-    pub(super) fn ask_twin(&mut self, address: SocketAddr) {
-        self.with_control(|control, context| control.tell_member(context, Input::Twin(address)));
+    pub(super) fn ask_duplicate(&mut self, address: SocketAddr) {
+        self.with_control(|control, context| {
+            control.tell_member(context, Input::DuplicateIdentity(address))
+        });
     }
 
     /// Called when a node of a cluster has connected, while this one belongs to none.

@@ -81,7 +81,7 @@ pub(crate) struct Links {
     pub(super) shut_out: BTreeSet<PublicKey>,
     link_log: LinkLog,
     /// An address where this node's own key was seen.
-    pub(super) twin_at: Option<SocketAddr>,
+    pub(super) duplicate_at: Option<SocketAddr>,
     /// The address of a node that has connected and belongs to a cluster, and its epoch, while this
     /// one belongs to none.
     pub(super) heard: Option<(SocketAddr, Epoch)>,
@@ -120,7 +120,7 @@ impl Links {
             revoked: BTreeSet::new(),
             shut_out: BTreeSet::new(),
             link_log: LinkLog::default(),
-            twin_at: None,
+            duplicate_at: None,
             heard: None,
             bytes_in: 0,
             bytes_out: 0,
@@ -517,7 +517,7 @@ impl Links {
             Ok(step) => step,
             Err(refusal) => {
                 if matches!(refusal, Refusal::Own | Refusal::ByPeer(Reason::Own)) {
-                    self.twin_at = link.target.map(|target| target.address);
+                    self.duplicate_at = link.target.map(|target| target.address);
                 }
                 if let Some(reason) = refusal.encode() {
                     link.others.push((Kind::Handshake, reason));

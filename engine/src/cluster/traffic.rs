@@ -52,9 +52,9 @@ impl Runtime {
                 LinkEvent::Sent => {}
             }
         }
-        if let Some(address) = self.links().0.twin_at.take() {
+        if let Some(address) = self.links().0.duplicate_at.take() {
             // A full mailbox drops the message: the two nodes meet again.
-            let ask = Message::Call(Box::new(move |runtime| runtime.ask_twin(address)));
+            let ask = Message::Call(Box::new(move |runtime| runtime.ask_duplicate(address)));
             let _ = self.state.node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {

@@ -117,7 +117,7 @@ fn member_that_lies_stops_no_other() {
     let refused = "gridkv_cluster_datagrams_refused_total";
     let before = cluster.members[0].metric(refused);
     for _ in 0..10 {
-        swim.handle(now, Input::Twin(victim));
+        swim.handle(now, Input::DuplicateIdentity(victim));
         while let Some(output) = swim.poll_output() {
             if let Output::Datagram { to, bytes } = output {
                 socket.send_to(&seal.seal(&liar, wall(), &bytes), to).unwrap();

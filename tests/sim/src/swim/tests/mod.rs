@@ -298,14 +298,14 @@ fn of_two_processes_with_one_identity_the_later_is_told() {
         let options = Options { loss_percent, ..Options::lan(25) };
         let mut simulation = Simulation::cluster(options, 4);
         simulation.run_for(SECOND * 5);
-        let twin = simulation.add_as(MemberId(3));
-        simulation.input(twin, Input::Join(&[Simulation::address(0)]));
+        let duplicate = simulation.add_as(MemberId(3));
+        simulation.input(duplicate, Input::Join(&[Simulation::address(0)]));
         simulation.run_for(SECOND * 15);
         let told = conflicts(&simulation.take_happenings());
         assert!(!told.is_empty());
-        assert!(told.iter().all(|it| *it == (twin, Simulation::address(2))), "{told:?}");
+        assert!(told.iter().all(|it| *it == (duplicate, Simulation::address(2))), "{told:?}");
         // The driver stops the later process, and the first one is a member again.
-        simulation.kill(twin);
+        simulation.kill(duplicate);
         agrees(&mut simulation, SECOND * 30);
     }
 }

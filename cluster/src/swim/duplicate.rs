@@ -41,38 +41,41 @@ impl Check {
 
 impl Swim {
     /// Asks the other process whether it lives, unless a question is already under way.
-    pub(super) fn doubt_twin(&mut self, other: &Member) {
+    pub(super) fn doubt_duplicate(&mut self, other: &Member) {
         assert_eq!(other.id, self.own.id);
         assert_ne!(other.address, self.own.address);
-        if let Some(check) = &mut self.twin
+        if let Some(check) = &mut self.duplicate
             && check.other.address == other.address
         {
             check.other.run = check.other.run.max(other.run);
             return;
         }
-        if self.twin.is_none() {
+        if self.duplicate.is_none() {
             let nonce = self.rng.u64(..);
             let other = *other;
             let next_at = self.now;
-            self.twin = Some(Check { other, nonce, try_count: 0, is_answered: false, next_at });
-            self.run_twin_check();
+            self.duplicate =
+                Some(Check { other, nonce, try_count: 0, is_answered: false, next_at });
+            self.run_duplicate_check();
         }
     }
 
-    /// As [`Swim::doubt_twin`], for a process of which only the address is known.
-    pub(super) fn suspect_twin(&mut self, address: SocketAddr) {
+    /// As [`Swim::doubt_duplicate`], for a process of which only the address is known.
+    pub(super) fn suspect_duplicate(&mut self, address: SocketAddr) {
         if address != self.own.address && self.me.state == State::Alive {
             let (id, state) = (self.own.id, State::Alive);
             // Run 0 is below all others, so this node never goes above it.
-            self.doubt_twin(&Member { id, address, state, incarnation: 0, run: 0 });
+            self.doubt_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
         }
     }
 
-    pub(super) fn run_twin_check(&mut self) {
-        let Some(check) = self.twin.as_mut().filter(|it| it.next_at <= self.now) else { return };
+    pub(super) fn run_duplicate_check(&mut self) {
+        let Some(check) = self.duplicate.as_mut().filter(|it| it.next_at <= self.now) else {
+            return;
+        };
         if check.is_answered || check.try_count > TRIES_MAX {
             // The question is settled: later claims may start another.
-            self.twin = None;
+            self.duplicate = None;
             return;
         }
         check.try_count += 1;
@@ -90,7 +93,7 @@ impl Swim {
     }
 
     /// Handles a packet with this node's own identity.
-    pub(super) fn on_twin(&mut self, from: SocketAddr, packet: &Packet) {
+    pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
         let other = (header.started, header.sender.address);
         let mine = (self.own.run, self.own.address);
@@ -103,7 +106,9 @@ impl Swim {
                 self.send(from, Body::Ack { nonce }, &[]);
             }
             Body::Ack { nonce } => {
-                let Some(check) = self.twin.as_mut().filter(|it| it.nonce == nonce) else { return };
+                let Some(check) = self.duplicate.as_mut().filter(|it| it.nonce == nonce) else {
+                    return;
+                };
                 if check.is_answered {
                     return;
                 }
@@ -118,7 +123,7 @@ impl Swim {
             _ => {}
         }
         if header.sender.address != self.own.address {
-            self.doubt_twin(&header.sender);
+            self.doubt_duplicate(&header.sender);
         }
     }
 }
