@@ -225,9 +225,9 @@ impl Handle {
             runtime
                 .state
                 .core
-                .machine
+                .replication
                 .iter_mut()
-                .for_each(|machine| machine.set_draining(is_draining));
+                .for_each(|replication| replication.set_draining(is_draining));
         };
         self.on_all_cores(tell).await?;
         tracing::info!(is_draining, "clients are told whether to ask other nodes");
@@ -332,7 +332,7 @@ struct CoreHealth {
 fn look(runtime: &mut Runtime) -> CoreHealth {
     let now = runtime.state.time();
     let CoreState { id, core, .. } = &runtime.state;
-    let (shards, machine, stuck) = (&core.shards, &core.machine, core.stuck(now.at));
+    let (shards, replication, stuck) = (&core.shards, &core.replication, core.stuck(now.at));
     let count = stuck.len();
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
     let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
@@ -343,9 +343,9 @@ fn look(runtime: &mut Runtime) -> CoreHealth {
     });
     CoreHealth {
         failed: failed.collect(),
-        unready: machine.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
+        unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
         is_full: shards.iter().any(Shard::is_full),
-        is_new: machine.as_ref().is_some_and(|it| it.is_unheard_of(now)),
+        is_new: replication.as_ref().is_some_and(|it| it.is_unheard_of(now)),
         stuck,
     }
 }

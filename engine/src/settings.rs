@@ -179,8 +179,8 @@ fn apply(runtime: &mut Runtime, changes: &NewValues) {
     {
         tracing::error!(%error, "a kill of this node would not be found");
     }
-    if let Some(machine) = &mut runtime.state.core.machine {
-        machine.set_trace_sample(runtime.state.settings.cluster.trace_sample);
+    if let Some(replication) = &mut runtime.state.core.replication {
+        replication.set_trace_sample(runtime.state.settings.cluster.trace_sample);
     }
     runtime.state.turns.set_spike_min(runtime.state.settings.latency_threshold);
     for shard in runtime.state.core.shards.iter_mut() {

@@ -71,7 +71,12 @@ impl Handle {
     /// The state of the cluster, as the control core knows it.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
         let cluster_state = self.on_core(CONTROL_CORE, |runtime| {
-            runtime.state.core.machine.as_ref().and_then(|machine| machine.state().cloned())
+            runtime
+                .state
+                .core
+                .replication
+                .as_ref()
+                .and_then(|replication| replication.state().cloned())
         });
         cluster_state
             .await?
@@ -111,7 +116,7 @@ impl Handle {
         let (sender, receiver) = oneshot::async_channel();
         let start = move |runtime: &mut Runtime| {
             let now = runtime.state.time();
-            let version = runtime.state.core.machine.as_mut()?.tick(now);
+            let version = runtime.state.core.replication.as_mut()?.tick(now);
             let change = Change::Clear(version.timestamp.0, version.node.0);
             // The receiver may have been dropped.
             runtime.change_request(change, Box::new(move |result| drop(sender.send(result))));
@@ -203,7 +208,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
             runtime
                 .state
                 .core
-                .machine
+                .replication
                 .as_ref()
                 .is_some_and(|it| it.replica_state() == ReplicaState::Serving)
         };
@@ -223,8 +228,8 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |runtime: &mut Runtime| {
-                let machine = runtime.state.core.machine.as_ref();
-                machine.is_some_and(|machine| machine.has_cleared(version))
+                let replication = runtime.state.core.replication.as_ref();
+                replication.is_some_and(|replication| replication.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
             cores.map(|cores| CallAnswer::Is(cores.into_iter().all(|it| it)))
@@ -277,10 +282,11 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
         let latest = Arc::clone(&latest);
         let work = move |runtime: &mut Runtime| {
             use std::sync::atomic::Ordering;
-            let Core { machine: Some(machine), shards, .. } = &mut runtime.state.core else {
+            let Core { replication: Some(replication), shards, .. } = &mut runtime.state.core
+            else {
                 return;
             };
-            let survey = machine.survey(shards);
+            let survey = replication.survey(shards);
             is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
             latest.fetch_max(survey.latest, Ordering::AcqRel);
             if left.fetch_sub(1, Ordering::AcqRel) == 1 {

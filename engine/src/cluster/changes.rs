@@ -73,7 +73,12 @@ impl Handle {
         if order == Order::Repair {
             let compare = |runtime: &mut Runtime| {
                 let now = runtime.state.instant();
-                runtime.state.core.machine.iter_mut().for_each(|machine| machine.compare_all(now));
+                runtime
+                    .state
+                    .core
+                    .replication
+                    .iter_mut()
+                    .for_each(|replication| replication.compare_all(now));
             };
             self.on_all_cores(compare).await?;
             return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
@@ -144,7 +149,7 @@ fn done(order: &Order, member_count: usize) -> String {
 /// The change of the topology for an order, or the reason why it is not possible.
 fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
     let change = find_change(runtime, order)?;
-    let state = runtime.state.core.machine.as_ref().and_then(|machine| machine.state());
+    let state = runtime.state.core.replication.as_ref().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(

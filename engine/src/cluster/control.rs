@@ -88,7 +88,7 @@ pub(crate) struct Control {
 }
 
 /// The parts from which a control is made.
-pub(crate) struct Parts {
+pub(crate) struct ControlSetup {
     pub(crate) member: Member,
     pub(crate) local: Arc<Local>,
     pub(crate) run: u64,
@@ -101,9 +101,17 @@ pub(crate) struct Parts {
 }
 
 impl Control {
-    pub(crate) fn new(parts: Parts, ring: &mut DataRing) -> Self {
-        let Parts { member, local, run, datagrams, peer_waiting, connect_timeout, file, seeds } =
-            parts;
+    pub(crate) fn new(parts: ControlSetup, ring: &mut DataRing) -> Self {
+        let ControlSetup {
+            member,
+            local,
+            run,
+            datagrams,
+            peer_waiting,
+            connect_timeout,
+            file,
+            seeds,
+        } = parts;
         ring.watch(peer_waiting, Interest::Readable, LISTENER);
         ring.watch(Arc::clone(datagrams.descriptor()), Interest::Readable, DATAGRAMS);
         Self {

@@ -132,8 +132,8 @@ impl Handle {
     /// [`Error::NotApplied`] before the node knows of a topology.
     pub(crate) async fn leaders(&self) -> Result<Leaders, Error> {
         let find = |core: &mut crate::runtime::Runtime| {
-            let machine = core.state.core.machine.as_ref()?;
-            Some(Leaders::new(machine.state()?, machine.heard()))
+            let replication = core.state.core.replication.as_ref()?;
+            Some(Leaders::new(replication.state()?, replication.heard()))
         };
         let why = gridkv_cluster::replication::Why::NoCluster;
         self.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })

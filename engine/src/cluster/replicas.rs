@@ -1,7 +1,7 @@
 //! Carries out the outputs of a core's machine.
 
 use gridkv_cluster::{NodeId, Now};
-use gridkv_core::replication::{Machine, Output};
+use gridkv_core::replication::{Output, Replication};
 use gridkv_core::shards::Shards;
 
 use super::control;
@@ -24,7 +24,9 @@ impl Runtime {
         let now = self.state.time();
         let mut has_work = self.turn_links(now);
         // Clients that get their replies may send more requests.
-        while self.tell_machine(now, |machine, shards| machine.turn(now, shards)) == Some(true) {
+        while self.tell_machine(now, |replication, shards| replication.turn(now, shards))
+            == Some(true)
+        {
             has_work = true;
         }
         if let Some(cluster) = &mut self.state.cluster {
@@ -38,7 +40,7 @@ impl Runtime {
     pub(super) fn tell_machine<T>(
         &mut self,
         now: Now,
-        tell: impl FnOnce(&mut Machine, &mut Shards) -> T,
+        tell: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
         let result = self.state.core.replicate(tell);
         self.drain(now);

@@ -16,7 +16,8 @@ const TARGET: &str = "gridkv::trace";
 impl Runtime {
     /// Logs a part of a traced operation.
     pub(super) fn note_span(&self, span: &Span) {
-        let state = self.state.core.machine.as_ref().and_then(|machine| machine.state());
+        let state =
+            self.state.core.replication.as_ref().and_then(|replication| replication.state());
         let name = |node: Option<NodeId>| -> &str {
             let member = state.zip(node).and_then(|(state, node)| state.topology.by_node(node));
             member.map_or("a former member", |member| &member.name)

@@ -21,7 +21,7 @@ use gridkv_storage::disk::is_no_room;
 use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::control::{CONTROL_CORE, Control, Parts};
+use super::control::{CONTROL_CORE, Control, ControlSetup};
 use super::links::{Links, random};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
@@ -254,8 +254,8 @@ impl ClusterNode {
     }
 
     /// The settings of a core's replication.
-    pub(crate) fn replication(options: &ClusterConfig) -> replication::Parts {
-        replication::Parts {
+    pub(crate) fn replication(options: &ClusterConfig) -> replication::ReplicationSetup {
+        replication::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
             seed: number(&random()),
@@ -323,7 +323,7 @@ impl ClusterNode {
                 wrong("data", &format!("{path} {problem}"))
             })?;
         let now = Now { at: Instant::ZERO, wall: crate::runtime::clock::wall_time() };
-        let parts = Parts {
+        let parts = ControlSetup {
             member: member::Member::new(
                 now,
                 swim,

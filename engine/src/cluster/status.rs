@@ -372,26 +372,27 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
         lacking: 0,
         now: runtime.state.instant(),
     };
-    let (Some(machine), Some(cluster)) = (&runtime.state.core.machine, &runtime.state.cluster)
+    let (Some(replication), Some(cluster)) =
+        (&runtime.state.core.replication, &runtime.state.cluster)
     else {
         return status;
     };
-    let coordinator = machine.coordinator();
+    let coordinator = replication.coordinator();
     let next = coordinator.next_sequence();
     status.lags = coordinator
         .lags()
         .map(|(node, missed)| (node, next.saturating_sub(missed.from), missed.lost_count))
         .collect();
     status.skews = coordinator.skews().collect();
-    status.compared = machine.compared(status.now);
-    let (whole_count, count) = machine.whole_count();
-    status.lacking = if machine.is_behind() { count - whole_count } else { 0 };
+    status.compared = replication.compared(status.now);
+    let (whole_count, count) = replication.whole_count();
+    status.lacking = if replication.is_behind() { count - whole_count } else { 0 };
     let figures = &mut status.figures;
     figures.replication = coordinator.stats();
     figures.op_count = coordinator.op_count() as u64;
     figures.lost_count = coordinator.lost_count();
-    figures.handed_over = machine.handed_count();
-    figures.comparisons = machine.comparison_stats();
+    figures.handed_over = replication.handed_count();
+    figures.comparisons = replication.comparison_stats();
     cluster.links.count(figures);
     status.peers = cluster.links.figures(&mut runtime.server.ring);
     status
@@ -407,7 +408,7 @@ fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
     let cluster_state = control.member.state().cloned();
     let now = runtime.state.instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = runtime.state.core.machine.as_ref().map(|machine| machine.heard());
+    let heard = runtime.state.core.replication.as_ref().map(|replication| replication.heard());
     Some(ControlStatus {
         leaders: cluster_state
             .as_ref()

@@ -92,7 +92,9 @@ impl Runtime {
             }
             Some(Change::Lost(None)) => {}
             Some(Change::Lost(Some(node))) => {
-                self.tell_machine(now, |machine, shards| machine.on_lost(now, shards, node));
+                self.tell_machine(now, |replication, shards| {
+                    replication.on_lost(now, shards, node)
+                });
             }
         }
         self.tell_failing(now);
@@ -101,8 +103,8 @@ impl Runtime {
     /// Tells the machine which peers cannot be reached.
     fn tell_failing(&mut self, now: Now) {
         let (unopened, failing) = self.links().0.unopened();
-        self.tell_machine(now, |machine, shards| {
-            machine.on_links(now, shards, failing, unopened);
+        self.tell_machine(now, |replication, shards| {
+            replication.on_links(now, shards, failing, unopened);
         });
     }
 
@@ -194,9 +196,9 @@ impl Runtime {
                     return refused.map(|()| 0).map_err(|error| error.to_string());
                 };
                 let remote = WallTime::from_millis(frame.wall_ms);
-                let read = self.tell_machine(now, |machine, shards| {
-                    machine.on_heard(now, node, remote);
-                    machine.on_messages(now, shards, (node, id), frame.body)
+                let read = self.tell_machine(now, |replication, shards| {
+                    replication.on_heard(now, node, remote);
+                    replication.on_messages(now, shards, (node, id), frame.body)
                 });
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
             }
@@ -204,10 +206,12 @@ impl Runtime {
             Kind::Command if !links.is_control(id) => {
                 let node = links.node_of(id).ok_or("it is not a member")?;
                 let body = body()?;
-                let read = self.tell_machine(now, |machine, shards| match body.split_first() {
-                    Some((&body::ASK, commands)) => machine.on_commands(now, shards, id, commands),
+                let read = self.tell_machine(now, |replication, shards| match body.split_first() {
+                    Some((&body::ASK, commands)) => {
+                        replication.on_commands(now, shards, id, commands)
+                    }
                     Some((&body::ANSWER, replies)) => {
-                        machine.on_command_replies(now, shards, node, replies)
+                        replication.on_command_replies(now, shards, node, replies)
                     }
                     _ => Err("a command cannot be read"),
                 });
@@ -243,7 +247,9 @@ impl Runtime {
         }
         self.links().0.set_topology(&cluster_state, own);
         self.take_token_key(cluster_state.placement.token_key());
-        self.tell_machine(now, |machine, shards| machine.on_state(now, shards, cluster_state));
+        self.tell_machine(now, |replication, shards| {
+            replication.on_state(now, shards, cluster_state)
+        });
         self.tell_failing(now);
     }
 

@@ -101,7 +101,7 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         clock: Rc::new(SystemClock),
         replication: node.cluster.as_ref().map(|_| ClusterNode::replication(&config.cluster)),
     });
-    core.replicate(|machine, _| machine.set_trace_sample(config.cluster.trace_sample));
+    core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
     for shard in core.shards.iter_mut() {
         node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
         if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {

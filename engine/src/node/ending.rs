@@ -56,9 +56,9 @@ impl Threads {
                     runtime
                         .state
                         .core
-                        .machine
+                        .replication
                         .iter_mut()
-                        .for_each(|machine| machine.set_draining(true));
+                        .for_each(|replication| replication.set_draining(true));
                 };
                 is_full(&port.try_post(Message::Call(Box::new(tell))))
             });

@@ -123,7 +123,7 @@ impl CoreState {
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.core.machine.is_some()
+        self.core.replication.is_some()
     }
 
     /// Access to the shards for a task of the embedding service.
@@ -279,7 +279,7 @@ impl Runtime {
             }
         }
         let lookups =
-            self.state.core.machine.as_ref().map_or_else(Lookups::default, |it| it.lookups);
+            self.state.core.replication.as_ref().map_or_else(Lookups::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
         Snapshot {
@@ -300,7 +300,11 @@ impl Runtime {
         self.state.counters = Counters::default();
         self.state.turns.reset(self.state.now);
         self.state.latencies.reset();
-        self.state.core.machine.iter_mut().for_each(|machine| machine.lookups = Lookups::default());
+        self.state
+            .core
+            .replication
+            .iter_mut()
+            .for_each(|replication| replication.lookups = Lookups::default());
         for shard in self.state.core.shards.iter_mut() {
             shard.reset_stats();
         }

@@ -82,9 +82,9 @@ impl Runtime {
                 }
             }
             let Some(message) = undelivered.pop_front() else { return };
-            self.state.core.replicate(|machine, shards| match message {
-                Undelivered::To(node) => machine.on_lost(now, shards, node),
-                Undelivered::Command(id) => machine.on_unsent(now, shards, id),
+            self.state.core.replicate(|replication, shards| match message {
+                Undelivered::To(node) => replication.on_lost(now, shards, node),
+                Undelivered::Command(id) => replication.on_unsent(now, shards, id),
             });
         }
     }

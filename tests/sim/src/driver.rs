@@ -27,7 +27,7 @@ use gridkv_core::error::Error;
 use gridkv_core::forward;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
-use gridkv_core::replication::{Machine, Output, Parts, Place};
+use gridkv_core::replication::{Output, Place, Replication, ReplicationSetup};
 use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
@@ -205,7 +205,7 @@ impl Core {
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
         };
-        let replication = Some(Parts {
+        let replication = Some(ReplicationSetup {
             config,
             sync_log_bytes: setup.sync_log_bytes,
             seed: setup.seed,
@@ -226,36 +226,36 @@ impl Core {
         Self { core: machine::Core::new(setup), ended: Ended::default(), effects: VecDeque::new() }
     }
 
-    fn machine(&self) -> &Machine {
-        self.core.machine.as_ref().expect("a simulated node is in a cluster")
+    fn replication(&self) -> &Replication {
+        self.core.replication.as_ref().expect("a simulated node is in a cluster")
     }
 
-    fn tell<T>(&mut self, event: impl FnOnce(&mut Machine, &mut Shards) -> T) -> T {
+    fn tell<T>(&mut self, event: impl FnOnce(&mut Replication, &mut Shards) -> T) -> T {
         self.core.replicate(event).expect("a simulated node is in a cluster")
     }
 
     /// The latest state of the cluster.
     #[must_use]
     pub(crate) fn state(&self) -> Option<&ClusterState> {
-        self.machine().state()
+        self.replication().state()
     }
 
     /// Its coordinator, for its counters.
     #[must_use]
     pub(crate) fn coordinator(&self) -> &Coordinator {
-        self.machine().coordinator()
+        self.replication().coordinator()
     }
 
     /// The progress of its comparisons with each peer.
     #[must_use]
     pub(crate) fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
-        self.machine().compared(now)
+        self.replication().compared(now)
     }
 
     /// The counters of its comparisons.
     #[must_use]
     pub(crate) fn comparison_stats(&self) -> Stats {
-        self.machine().comparison_stats()
+        self.replication().comparison_stats()
     }
 
     /// Starts to compare all copies with all peers.
@@ -266,7 +266,7 @@ impl Core {
     /// The standing of its copies.
     #[must_use]
     pub(crate) fn replica_state(&self) -> ReplicaState {
-        self.machine().replica_state()
+        self.replication().replica_state()
     }
 
     /// Whether nothing waits here, neither requests nor answers.
@@ -278,7 +278,7 @@ impl Core {
     /// The number of commands that were handed to other nodes.
     #[must_use]
     pub(crate) fn handed_count(&self) -> u64 {
-        self.machine().handed_count()
+        self.replication().handed_count()
     }
 
     /// The number of promises that its replicas keep by key.
@@ -302,7 +302,7 @@ impl Core {
     /// The versions up to which a peer's shards are durable, as the peer has reported them to this
     /// core.
     pub(crate) fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
-        self.machine().marks_of(peer)
+        self.replication().marks_of(peer)
     }
 
     /// Whether the log of a shard has failed.

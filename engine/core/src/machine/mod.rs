@@ -21,7 +21,7 @@ use crate::disk_queue::{DiskQueue, Stuck};
 use crate::error::Error;
 use crate::forward::{CoreLinks, Mail};
 use crate::locks::Locks;
-use crate::replication::{self, Ended, Machine, Parts};
+use crate::replication::{self, Ended, Replication, ReplicationSetup};
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
@@ -44,7 +44,7 @@ pub struct Setup {
     /// Measures scripts and other long work.
     pub clock: Rc<dyn Clock>,
     /// `None` unless keys have copies on other nodes.
-    pub replication: Option<Parts>,
+    pub replication: Option<ReplicationSetup>,
 }
 
 /// An action for the driver.
@@ -90,7 +90,7 @@ pub struct Core {
     /// Using them directly passes by queues and locks: it is for figures and settings.
     pub shards: Shards,
     /// `None` unless keys have copies on other nodes. Events go through [`Core::replicate`].
-    pub machine: Option<Box<Machine>>,
+    pub replication: Option<Box<Replication>>,
     id: usize,
     links: CoreLinks,
     disk_queue: DiskQueue,
@@ -114,9 +114,9 @@ impl Core {
         let (id, waiting) = (setup.id, Account::default());
         let shards =
             Shards::new(setup.layout, id, setup.stores, setup.shards, Effort::new(setup.clock));
-        let replicate = |options| Box::new(Machine::new(options, &shards, waiting.clone()));
+        let replicate = |options| Box::new(Replication::new(options, &shards, waiting.clone()));
         Self {
-            machine: setup.replication.map(replicate),
+            replication: setup.replication.map(replicate),
             shards,
             id,
             links: CoreLinks::new(id, setup.layout.core_count),
@@ -154,8 +154,9 @@ impl Core {
             // New writes go to disk now, not at the next event.
             self.shards.turn(now.at);
         }
-        let is_idle =
-            self.disk_queue.len() == 0 && self.transactions.is_empty() && self.machine.is_none();
+        let is_idle = self.disk_queue.len() == 0
+            && self.transactions.is_empty()
+            && self.replication.is_none();
         assert!(!is_idle || self.waiting.bytes() == 0, "only work that waits is counted");
         self.release_decided(now) || has_run
     }
@@ -186,10 +187,10 @@ impl Core {
     /// Passes an event to the core's replication. Returns `None` if there is none.
     pub fn replicate<T>(
         &mut self,
-        event: impl FnOnce(&mut Machine, &mut Shards) -> T,
+        event: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
-        let result = event(self.machine.as_mut()?, &mut self.shards);
-        while let Some(ended) = self.machine.as_mut()?.poll_ended() {
+        let result = event(self.replication.as_mut()?, &mut self.shards);
+        while let Some(ended) = self.replication.as_mut()?.poll_ended() {
             match ended {
                 Ended::Request { reply_to: ReplyTo::Client(reply_slot), part, bytes } => {
                     self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes));
@@ -198,7 +199,7 @@ impl Core {
                 Ended::Job { job, end } => job.finish(end),
             }
         }
-        while let Some(output) = self.machine.as_mut()?.poll_output() {
+        while let Some(output) = self.replication.as_mut()?.poll_output() {
             self.outputs.push_back(CoreOutput::Cluster(output));
         }
         Some(result)
@@ -207,14 +208,14 @@ impl Core {
     /// Frees expired records in about `budget` slots of an index, and returns their number. Where keys have copies,
     /// they must have expired by every node's clock.
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
-        let until = self.machine.as_ref().map_or(Some(now.wall), |it| it.ended_until(now));
+        let until = self.replication.as_ref().map_or(Some(now.wall), |it| it.ended_until(now));
         until.map_or(0, |until| self.shards.collect_expired(budget, until))
     }
 
     /// Makes all later writes newer than the cut of a snapshot.
     pub fn pass(&mut self, cut: Timestamp) {
         self.shards.iter_mut().for_each(|shard| shard.pass(cut));
-        self.replicate(|machine, _| machine.pass(cut));
+        self.replicate(|replication, _| replication.pass(cut));
     }
 
     /// Called when another core has stopped. All that needs it fails, and the locks of its transactions are released.
@@ -243,7 +244,7 @@ impl Core {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let stores = self.shards.iter().filter_map(Shard::turn_due_at);
-        let replication = self.machine.as_ref().and_then(|it| it.poll_timeout());
+        let replication = self.replication.as_ref().and_then(|it| it.poll_timeout());
         stores.chain(replication).chain(self.has_work().then_some(Instant::ZERO)).min()
     }
 
@@ -266,7 +267,7 @@ impl Core {
             && !self.has_locks()
             && !self.has_work()
             && self.shards.iter().all(Shard::is_settled)
-            && self.machine.as_ref().is_none_or(|it| it.is_settled())
+            && self.replication.as_ref().is_none_or(|it| it.is_settled())
     }
 
     /// True while a transaction holds a lock here, or waits for one.
@@ -303,7 +304,7 @@ impl Core {
             cores: self.links.waiting_count(),
             disk: self.disk_queue.len(),
             log: self.commit_queue.count(),
-            replicas: self.machine.as_ref().map_or(0, |it| it.coordinator().op_count()),
+            replicas: self.replication.as_ref().map_or(0, |it| it.coordinator().op_count()),
         }
     }
 

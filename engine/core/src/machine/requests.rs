@@ -49,7 +49,7 @@ impl Core {
         access: Access,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Option<Done<T>> {
-        if self.machine.is_some() || self.is_taken(token, access) {
+        if self.replication.is_some() || self.is_taken(token, access) {
             return None;
         }
         self.shards.of(token).attempt(work)
@@ -73,8 +73,8 @@ impl Core {
             return self.links.request(owner, reply_slot, header, arguments);
         }
         let request = Request::new(&self.waiting, reply_to, header, arguments);
-        match &mut self.machine {
-            Some(machine) => machine.ask(Incoming::request(request, header.level)),
+        match &mut self.replication {
+            Some(replication) => replication.ask(Incoming::request(request, header.level)),
             None => self.disk_queue.push(
                 Some(header.token),
                 Waiting::Request(request),
@@ -85,8 +85,10 @@ impl Core {
 
     /// Lets a job wait for whatever has kept [`Core::attempt`] from doing its work.
     pub fn defer(&mut self, job: Box<dyn Job>) {
-        match (&mut self.machine, job.access()) {
-            (Some(machine), Access::Read | Access::Write) => machine.ask(Incoming::job(job)),
+        match (&mut self.replication, job.access()) {
+            (Some(replication), Access::Read | Access::Write) => {
+                replication.ask(Incoming::job(job))
+            }
             _ => self.disk_queue.push(job.token(), Waiting::Job(job), self.shards.take_waits()),
         }
     }
@@ -94,7 +96,7 @@ impl Core {
     /// Runs a job, now or later. Its key, if it has one, belongs to this core.
     pub fn start(&mut self, job: Box<dyn Job>) {
         match job.access() {
-            Access::Read | Access::Write if self.machine.is_some() => self.defer(job),
+            Access::Read | Access::Write if self.replication.is_some() => self.defer(job),
             Access::Any if self.has_locks() => self.locks.arrive(Gated::Job(job)),
             _ => self.start_here(job),
         }

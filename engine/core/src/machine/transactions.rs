@@ -126,7 +126,7 @@ impl Core {
     ) -> Option<Done<Result<(), Error>>> {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
-            assert!(self.machine.is_none(), "replicated keys change one by one");
+            assert!(self.replication.is_none(), "replicated keys change one by one");
             if !self.shards.owns(token)
                 || self.is_taken(token, access)
                 || tokens.len() == KEY_COUNT_AT_ONCE

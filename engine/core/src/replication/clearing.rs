@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now, Version};
 
-use super::Machine;
+use super::Replication;
 use crate::error::Error;
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -39,7 +39,7 @@ impl Clearing {
     }
 }
 
-impl Machine {
+impl Replication {
     pub(super) fn clear_through(&mut self, now: Now, shards: &mut Shards, version: Version) {
         self.clearing.wanted = self.clearing.wanted.max(version);
         if self.clearing.wait.is_none() {

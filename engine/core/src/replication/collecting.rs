@@ -5,7 +5,7 @@ use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
-use super::{Machine, Output};
+use super::{Output, Replication};
 use crate::shards::Shards;
 
 /// Number of entries that a turn looks at.
@@ -23,7 +23,7 @@ pub(super) struct Collecting {
     telling: Option<(Settled, Vec<LogPosition>)>,
 }
 
-impl Machine {
+impl Replication {
     /// Called when the members may have agreed on a later version.
     pub(super) fn forget_through(&mut self, shards: &Shards, through: Version) {
         if through > self.collecting.through {

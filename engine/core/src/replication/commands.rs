@@ -22,7 +22,7 @@ use gridkv_cluster::{Now, Token, Version, mutation};
 
 use super::forwarding::Route;
 use super::traces::Part as Traced;
-use super::{Ended, Machine, Output};
+use super::{Ended, Output, Replication};
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::job::{Access, Job};
@@ -162,7 +162,7 @@ impl Runner {
     }
 }
 
-impl Machine {
+impl Replication {
     /// Queues requests that have waited again, before all later ones.
     pub(super) fn ask_first(&mut self, waiting: VecDeque<Incoming>) {
         for incoming in waiting.into_iter().rev() {

@@ -7,7 +7,7 @@ use gridkv_cluster::wire::comparison::first_token;
 use gridkv_cluster::wire::message::{Ask, AskKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
-use super::{Machine, place};
+use super::{Replication, place};
 use crate::shard::Shard;
 use crate::shards::Shards;
 
@@ -37,7 +37,7 @@ pub(super) fn token_of(token_key: &TokenKey, ask: &Ask, mutation: &Mutation<'_>)
     first.unwrap_or_else(|| token_key.token(mutation.key))
 }
 
-impl Machine {
+impl Replication {
     /// Begins comparisons that are due, and continues others. Returns whether there was anything to
     /// do.
     pub(super) fn go_on_comparing(&mut self, now: Now, shards: &mut Shards) -> bool {

@@ -37,7 +37,7 @@ use smallvec::SmallVec;
 
 use super::commands::Runner;
 use super::traces::Part as Traced;
-use super::{Incoming, Machine, Output, Place, place};
+use super::{Incoming, Output, Place, Replication, place};
 use crate::commands::Command as Clients;
 use crate::commands::table::command_of;
 use crate::equivalent;
@@ -209,7 +209,7 @@ impl KeyQueue {
     }
 }
 
-impl Machine {
+impl Replication {
     /// The node that should propose changes of the token, if it is another one. `None` if this node is no
     /// member.
     pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Route)> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Token, Version};
 use gridkv_storage::LogPosition;
 
-use super::Machine;
+use super::Replication;
 use crate::shards::Shards;
 
 /// Number of entries that a turn looks at.
@@ -38,7 +38,7 @@ impl Leaving {
     }
 }
 
-impl Machine {
+impl Replication {
     /// Starts to look through all slots, as some may now belong to other nodes.
     pub(super) fn forget_what_left(&mut self, shards: &Shards) {
         // A node that is no member keeps its data.

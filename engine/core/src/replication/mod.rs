@@ -100,12 +100,12 @@ pub struct Place {
 /// An action for the driver.
 #[expect(missing_docs, reason = "each variant's text explains its fields")]
 pub enum Output {
-    /// Send a message to a peer's replica. If it cannot be sent, call [`Machine::on_lost`] after
+    /// Send a message to a peer's replica. If it cannot be sent, call [`Replication::on_lost`] after
     /// all outputs.
     Ask { to: Place, ask: Ask, mutation: Archive },
     /// Send an answer to a peer's coordinator.
     Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
-    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Machine::on_unsent`].
+    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Replication::on_unsent`].
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a peer's command.
     CommandReply { link: LinkId, entry: Vec<u8> },
@@ -130,7 +130,7 @@ pub(crate) enum Ended {
 
 /// The settings of a core's replication.
 #[derive(Clone, Copy, Debug)]
-pub struct Parts {
+pub struct ReplicationSetup {
     /// The settings of the coordinator.
     pub config: Config,
     /// Interval at which all copies are compared.
@@ -146,7 +146,7 @@ pub struct Parts {
 }
 
 /// One core's part of a node in a cluster.
-pub struct Machine {
+pub struct Replication {
     coordinator: Coordinator,
     log: SyncLog,
     reader: SyncReader,
@@ -189,9 +189,9 @@ pub struct Machine {
     ended: VecDeque<Ended>,
 }
 
-impl Machine {
-    pub(crate) fn new(parts: Parts, shards: &Shards, waiting: Account) -> Self {
-        let Parts { config, sync_log_bytes, seed, .. } = parts;
+impl Replication {
+    pub(crate) fn new(parts: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
+        let ReplicationSetup { config, sync_log_bytes, seed, .. } = parts;
         // New versions lie above all that the stores have ever used, whatever the clock says.
         let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
@@ -264,7 +264,7 @@ impl Machine {
         self.incoming.is_empty() && self.pending.is_empty() && self.forwarding.is_empty()
     }
 
-    /// When to call [`Machine::turn`], if no event comes before.
+    /// When to call [`Replication::turn`], if no event comes before.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let has_work = !self.incoming.is_empty() || self.is_collecting();
         let now = has_work.then_some(Instant::ZERO);

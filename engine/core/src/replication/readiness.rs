@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::replication::{ReplicaState, Why};
 use gridkv_cluster::{NodeId, Now, Slot};
 
-use super::Machine;
+use super::Replication;
 use crate::shards::Shards;
 
 /// A reason why a core does not serve all keys at `quorum`.
@@ -29,7 +29,7 @@ pub enum Unready {
     NoQuorum(u16),
 }
 
-impl Machine {
+impl Replication {
     /// The reasons why the core is not ready; empty if it is.
     pub fn unready(&self, now: Now, shards: &Shards) -> Vec<Unready> {
         let Some(state) = self.state.as_ref().filter(|state| state.own.is_some()) else {

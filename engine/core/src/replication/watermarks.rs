@@ -25,7 +25,7 @@ use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;
 
-use super::{Machine, Output, place};
+use super::{Output, Replication, place};
 use crate::reply_to::LinkId;
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -172,7 +172,7 @@ impl Watermarks {
         self.peers.retain(|(node, _), _| state.topology.by_node(*node).is_some());
     }
 
-    /// See [`Machine::on_recalled`].
+    /// See [`Replication::on_recalled`].
     fn on_recalled(&mut self, from: NodeId, request: u64, mark: Version) {
         let Some(own) = self.own.iter().find(|own| request == request_of(own.shard)) else {
             return;
@@ -192,7 +192,7 @@ impl Watermarks {
     }
 }
 
-impl Machine {
+impl Replication {
     /// Asks peers for their marks, and sends them this core's, when that is due.
     pub(super) fn go_on_marking(&mut self, now: Now, shards: &Shards) {
         let Some(state) = &self.state else { return };
