@@ -43,7 +43,7 @@ use fastrand::Rng;
 
 pub use self::digest::{Digest, PART_COUNT, Stretch};
 pub use self::pass::{NEWER_COUNT_MAX, VERSION_COUNT_MAX, compare};
-use self::pass::{Pass, Progress};
+use self::pass::{Pass, PassProgress};
 use self::section::{Merged, Peer, Section, sections};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
@@ -516,9 +516,9 @@ impl AntiEntropy {
                 pass.fail();
             }
             match pass.progress() {
-                Progress::Waits => break,
-                Progress::Asks if self.rests_until > now.at => break,
-                Progress::Asks => {
+                PassProgress::Waits => break,
+                PassProgress::Asks if self.rests_until > now.at => break,
+                PassProgress::Asks => {
                     self.ask(now.at, versions);
                     break;
                 }
@@ -632,14 +632,14 @@ impl AntiEntropy {
         &mut self,
         (begun_at, now): (Instant, Instant),
         (at, node): (usize, NodeId),
-        ended: Progress,
+        ended: PassProgress,
     ) {
         let Some(view) = self.view.clone() else { return };
         let (is_behind, section) = (self.is_behind(), &mut self.sections[at]);
         let is_lacking = is_behind || section.is_to_be_filled(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("it was compared with");
-        if let Progress::Done { is_whole } = ended {
+        if let PassProgress::Done { is_whole } = ended {
             self.stats.compared += 1;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);

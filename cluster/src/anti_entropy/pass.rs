@@ -29,7 +29,7 @@ pub const VERSION_COUNT_MAX: usize = 64;
 pub const NEWER_COUNT_MAX: usize = 2_048;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum PassProgress {
     /// The next question can be sent.
     Asks,
     /// An answer or a merge is outstanding.
@@ -99,12 +99,12 @@ impl Pass {
         self.whole == stretch
     }
 
-    pub(super) fn progress(&mut self) -> Progress {
+    pub(super) fn progress(&mut self) -> PassProgress {
         if self.has_failed {
-            return Progress::Failed;
+            return PassProgress::Failed;
         }
         if self.asked.is_some() {
-            return Progress::Waits;
+            return PassProgress::Waits;
         }
         if self.todo.is_empty() && self.newer_than > Timestamp::ZERO {
             self.newer_than = Timestamp::ZERO;
@@ -112,9 +112,9 @@ impl Pass {
         }
         match (self.todo.is_empty(), self.merging) {
             // Records that are not merged yet would come again with the next answer.
-            (_, 1..) => Progress::Waits,
-            (false, 0) => Progress::Asks,
-            (true, 0) => Progress::Done { is_whole: self.is_whole },
+            (_, 1..) => PassProgress::Waits,
+            (false, 0) => PassProgress::Asks,
+            (true, 0) => PassProgress::Done { is_whole: self.is_whole },
         }
     }
 

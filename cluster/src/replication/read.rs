@@ -18,7 +18,7 @@ use crate::model::NodeId;
 use crate::topology::replica_set::ReplicaSet;
 
 #[derive(Clone, Debug)]
-pub(super) enum Progress {
+pub(super) enum ReadProgress {
     Pending,
     /// The read has ended with this record.
     Decided(Option<Archive>),
@@ -51,10 +51,10 @@ impl QuorumRead {
     }
 
     /// Takes the record of a replica.
-    pub(super) fn on_told(&mut self, told: ReplicaCopy) -> Progress {
+    pub(super) fn on_told(&mut self, told: ReplicaCopy) -> ReadProgress {
         let asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if !asked {
-            return Progress::Pending;
+            return ReadProgress::Pending;
         }
         self.targets.set(told.from, Status::Yes);
         self.told.push(told);
@@ -80,32 +80,32 @@ impl QuorumRead {
     }
 
     /// Notes that a replica will not answer.
-    pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> Progress {
+    pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> ReadProgress {
         self.targets.set(from, status);
         self.evaluate()
     }
 
-    pub(super) fn evaluate(&mut self) -> Progress {
+    pub(super) fn evaluate(&mut self) -> ReadProgress {
         if self.is_decided {
-            return Progress::Pending;
+            return ReadProgress::Pending;
         }
         if self.targets.lack(self.quorum, |it| it == Status::Yes).is_some() {
             let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful)
             else {
-                return Progress::Pending;
+                return ReadProgress::Pending;
             };
             self.is_decided = true;
             let too_few = Why::TooFew { reachable, needed };
-            return Progress::Failed(self.targets.refusal().map_or(too_few, Why::Refused));
+            return ReadProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused));
         }
         if self.must_agree && !self.do_agree() {
             self.is_decided = true;
-            return Progress::Disagreed;
+            return ReadProgress::Disagreed;
         }
         self.is_decided = true;
         assert!(self.told.len() >= self.quorum.present.max(self.quorum.next));
         let newest = newest(&self.told).expect("at least one is needed");
-        Progress::Decided(newest.record.clone())
+        ReadProgress::Decided(newest.record.clone())
     }
 
     fn do_agree(&self) -> bool {
@@ -113,12 +113,12 @@ impl QuorumRead {
     }
 
     /// Ends the read at its deadline.
-    pub(super) fn on_timeout(&mut self) -> Progress {
+    pub(super) fn on_timeout(&mut self) -> ReadProgress {
         if self.is_decided {
-            return Progress::Pending;
+            return ReadProgress::Pending;
         }
         self.is_decided = true;
-        Progress::Failed(self.targets.timed_out(self.quorum))
+        ReadProgress::Failed(self.targets.timed_out(self.quorum))
     }
 
     /// Drops the charges: the bytes of decided reads have a bound of their own.
@@ -192,12 +192,12 @@ mod tests {
     }
 
     /// The progress of the read in one word, with the value found.
-    fn outcome(progress: &Progress) -> (&'static str, Option<Vec<u8>>) {
+    fn outcome(progress: &ReadProgress) -> (&'static str, Option<Vec<u8>>) {
         match progress {
-            Progress::Pending => ("pending", None),
-            Progress::Disagreed => ("disagreed", None),
-            Progress::Failed(_) => ("failed", None),
-            Progress::Decided(record) => {
+            ReadProgress::Pending => ("pending", None),
+            ReadProgress::Disagreed => ("disagreed", None),
+            ReadProgress::Failed(_) => ("failed", None),
+            ReadProgress::Decided(record) => {
                 let record = record.as_ref().map(|it| mutation::access(it).unwrap());
                 ("decided", record.and_then(|it| it.value.map(<[u8]>::to_vec)))
             }
@@ -253,14 +253,17 @@ mod tests {
         let full = Status::No(Reason::Failed);
         assert_eq!(outcome(&refused.on_failure(NodeId(1), full)), PENDING);
         let progress = refused.on_failure(NodeId(2), Status::Lost);
-        assert!(matches!(progress, Progress::Failed(Why::Refused(Reason::Failed))), "{progress:?}");
+        assert!(
+            matches!(progress, ReadProgress::Failed(Why::Refused(Reason::Failed))),
+            "{progress:?}"
+        );
         assert_eq!(outcome(&refused.on_failure(NodeId(3), full)), PENDING, "it ends once");
 
         let mut lost = read(2, false);
         lost.on_failure(NodeId(1), Status::Lost);
         let progress = lost.on_failure(NodeId(2), Status::Lost);
         let too_few = Why::TooFew { reachable: 1, needed: 2 };
-        assert!(matches!(progress, Progress::Failed(why) if why == too_few), "{progress:?}");
+        assert!(matches!(progress, ReadProgress::Failed(why) if why == too_few), "{progress:?}");
     }
 
     #[test]
@@ -269,13 +272,16 @@ mod tests {
         silent.on_told(told(1, 5, None));
         let timed_out = Why::TimedOut { answered: 1, needed: 2 };
         let progress = silent.on_timeout();
-        assert!(matches!(progress, Progress::Failed(why) if why == timed_out), "{progress:?}");
+        assert!(matches!(progress, ReadProgress::Failed(why) if why == timed_out), "{progress:?}");
         assert_eq!(outcome(&silent.on_told(told(2, 5, None))), PENDING, "it is too late");
 
         let mut refused = read(2, false);
         refused.on_failure(NodeId(3), Status::Again(Reason::Epoch));
         let progress = refused.on_timeout();
-        assert!(matches!(progress, Progress::Failed(Why::Refused(Reason::Epoch))), "{progress:?}");
+        assert!(
+            matches!(progress, ReadProgress::Failed(Why::Refused(Reason::Epoch))),
+            "{progress:?}"
+        );
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub(super) enum Phase {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Progress {
+pub(super) enum RoundProgress {
     Pending,
     /// A majority has promised: compute the changes from this record.
     Compute(Option<Archive>, Version),
@@ -150,10 +150,10 @@ impl Round {
     }
 
     /// Takes the promise of a replica, with its record.
-    pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> Progress {
+    pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> RoundProgress {
         let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if self.phase != Phase::Preparing || !is_asked {
-            return Progress::Pending;
+            return RoundProgress::Pending;
         }
         self.targets.set(told.from, Status::Yes);
         self.told.push(told);
@@ -167,19 +167,21 @@ impl Round {
             if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
                 // The first result would be older than the record that it replaces.
                 self.phase = Phase::Pausing;
-                return Progress::Outbid;
+                return RoundProgress::Outbid;
             }
         } else {
             let version = newest.rank.version;
             if version != self.base && !self.uncertain.contains(&version) {
-                return Progress::Failed(Why::Contended);
+                return RoundProgress::Failed(Why::Contended);
             }
             self.phase = Phase::Computing;
             probe!(true, "adopt");
-            return Progress::Adopt(self.kept.clone().expect("an uncertain try has proposed it"));
+            return RoundProgress::Adopt(
+                self.kept.clone().expect("an uncertain try has proposed it"),
+            );
         }
         self.phase = Phase::Computing;
-        Progress::Compute(newest.record, newest.rank.version)
+        RoundProgress::Compute(newest.record, newest.rank.version)
     }
 
     /// True when all replicas that promised have the same version and are sure of it, so that no
@@ -190,47 +192,47 @@ impl Round {
     }
 
     /// Notes that a replica has accepted the proposal.
-    pub(super) fn on_accepted(&mut self, from: NodeId) -> Progress {
+    pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
         if self.phase != Phase::Accepting {
-            return Progress::Pending;
+            return RoundProgress::Pending;
         }
         self.targets.set(from, Status::Yes);
         self.evaluate()
     }
 
     /// Notes that a replica has refused, or will not answer.
-    pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> Progress {
+    pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> RoundProgress {
         self.targets.set(from, status);
         self.evaluate()
     }
 
-    fn evaluate(&mut self) -> Progress {
+    fn evaluate(&mut self) -> RoundProgress {
         if !matches!(self.phase, Phase::Preparing | Phase::Accepting) {
-            return Progress::Pending;
+            return RoundProgress::Pending;
         }
         let has_accepted = |it| it == Status::Yes;
         if self.phase == Phase::Accepting && self.targets.lack(self.quorum, has_accepted).is_none()
         {
             assert!(self.proposed.is_some(), "what is accepted was proposed");
             self.phase = Phase::Ended;
-            return Progress::Done;
+            return RoundProgress::Done;
         }
         let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful) else {
-            return Progress::Pending;
+            return RoundProgress::Pending;
         };
         // The answer of the last replica decides whether the try may be repeated, so it is worth waiting for.
         let is_waiting = self.targets.count(|it| it == Status::Asked) > 0;
         if self.phase == Phase::Accepting && is_waiting {
-            return Progress::Pending;
+            return RoundProgress::Pending;
         }
         self.note_uncertain();
         self.phase = Phase::Pausing;
         let may_try_again = |it: Status| it.is_hopeful() || it == Status::Outbid;
         if self.targets.lack(self.quorum, may_try_again).is_none() {
-            return Progress::Outbid;
+            return RoundProgress::Outbid;
         }
         let too_few = Why::TooFew { reachable, needed };
-        Progress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
+        RoundProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
     }
 
     /// Ends the present try because the replicas of the key have changed: its promises and
@@ -328,20 +330,20 @@ mod tests {
     }
 
     /// The progress of a round in words.
-    fn says(progress: &Progress) -> String {
+    fn says(progress: &RoundProgress) -> String {
         let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
         match progress {
-            Progress::Pending => "pending".into(),
-            Progress::Compute(record, version) => {
+            RoundProgress::Pending => "pending".into(),
+            RoundProgress::Compute(record, version) => {
                 let of = record.as_ref().map_or(0, |record| value(record)[0]);
                 format!("compute {of} of {}", version.timestamp.0)
             }
-            Progress::Adopt(record) => {
+            RoundProgress::Adopt(record) => {
                 format!("adopt {}", String::from_utf8(value(record)).unwrap())
             }
-            Progress::Done => "done".into(),
-            Progress::Outbid => "outbid".into(),
-            Progress::Failed(why) => format!("failed: {why}"),
+            RoundProgress::Done => "done".into(),
+            RoundProgress::Outbid => "outbid".into(),
+            RoundProgress::Failed(why) => format!("failed: {why}"),
         }
     }
 

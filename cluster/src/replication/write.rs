@@ -14,7 +14,7 @@ use crate::mutation::{Archive, Draft};
 use crate::topology::replica_set::ReplicaSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum WriteProgress {
     Pending,
     /// The write has ended.
     Decided(Outcome),
@@ -58,26 +58,31 @@ impl QuorumWrite {
     }
 
     /// Takes the answer of a replica, or notes that none will come.
-    pub(super) fn on_answer(&mut self, from: NodeId, status: Status, replaced: bool) -> Progress {
+    pub(super) fn on_answer(
+        &mut self,
+        from: NodeId,
+        status: Status,
+        replaced: bool,
+    ) -> WriteProgress {
         self.targets.set(from, status);
         self.replaced |= replaced;
         self.evaluate()
     }
 
-    pub(super) fn evaluate(&mut self) -> Progress {
+    pub(super) fn evaluate(&mut self) -> WriteProgress {
         if self.is_decided {
-            return Progress::Pending;
+            return WriteProgress::Pending;
         }
         if self.targets.lack(self.quorum, |it| it == Status::Yes).is_none() {
             return self
                 .decide(Outcome::Acknowledged { replaced: self.replaced, version: self.version });
         }
         let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful) else {
-            return Progress::Pending;
+            return WriteProgress::Pending;
         };
         let may_try_again = |it: Status| it.is_hopeful() || it == Status::Outbid;
         if self.targets.lack(self.quorum, may_try_again).is_none() {
-            return Progress::Outbid;
+            return WriteProgress::Outbid;
         }
         let too_few = Why::TooFew { reachable, needed };
         let why = self.targets.refusal().map_or(too_few, Why::Refused);
@@ -85,9 +90,9 @@ impl QuorumWrite {
     }
 
     /// Ends the write at its deadline.
-    pub(super) fn on_timeout(&mut self) -> Progress {
+    pub(super) fn on_timeout(&mut self) -> WriteProgress {
         if self.is_decided {
-            return Progress::Pending;
+            return WriteProgress::Pending;
         }
         self.decide(self.failed(self.targets.timed_out(self.quorum)))
     }
@@ -100,10 +105,10 @@ impl QuorumWrite {
         }
     }
 
-    fn decide(&mut self, outcome: Outcome) -> Progress {
+    fn decide(&mut self, outcome: Outcome) -> WriteProgress {
         assert!(!self.is_decided, "a write ends once");
         self.is_decided = true;
-        Progress::Decided(outcome)
+        WriteProgress::Decided(outcome)
     }
 
     /// Moves the write to the present replicas of its key. Answers of former replicas do not count,
@@ -174,32 +179,32 @@ mod tests {
         ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), 1)
     }
 
-    fn acknowledged() -> Progress {
-        Progress::Decided(Outcome::Acknowledged { replaced: false, version: Version::ZERO })
+    fn acknowledged() -> WriteProgress {
+        WriteProgress::Decided(Outcome::Acknowledged { replaced: false, version: Version::ZERO })
     }
 
     #[test]
     fn counts_a_repeated_answer_once() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), Progress::Pending);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), Progress::Pending);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
         assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
-        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), Progress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
     }
 
     #[test]
     fn what_a_replica_had_in_a_store_that_it_has_lost_does_not_count() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), Progress::Pending);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
         write.forget(NodeId(1));
-        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), Progress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
         assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
     }
 
     #[test]
     fn a_stranger_does_not_count() {
         let mut write = write(1);
-        assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), Progress::Pending);
+        assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), WriteProgress::Pending);
     }
 
     #[test]
@@ -210,19 +215,19 @@ mod tests {
         refused.targets.set(NodeId(2), full);
         refused.targets.set(NodeId(3), full);
         let progress = refused.on_answer(NodeId(1), full, false);
-        assert_eq!(progress, Progress::Decided(Outcome::NotApplied(why)));
+        assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(why)));
 
         let mut half = write(2);
-        assert_eq!(half.on_answer(NodeId(1), full, false), Progress::Pending);
+        assert_eq!(half.on_answer(NodeId(1), full, false), WriteProgress::Pending);
         let progress = half.on_answer(NodeId(2), full, false);
-        assert_eq!(progress, Progress::Decided(Outcome::Unknown(why)), "the third was asked");
+        assert_eq!(progress, WriteProgress::Decided(Outcome::Unknown(why)), "the third was asked");
     }
 
     #[test]
     fn a_larger_promise_leads_to_another_try() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Outbid, false), Progress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), Progress::Outbid);
+        assert_eq!(write.on_answer(NodeId(1), Status::Outbid, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
     }
 
     #[test]
@@ -232,15 +237,15 @@ mod tests {
             write.on_answer(NodeId(1), Status::Yes, first);
             let replaced = Outcome::Acknowledged { replaced: true, version: Version::ZERO };
             let progress = write.on_answer(NodeId(2), Status::Yes, !first);
-            assert_eq!(progress, Progress::Decided(replaced));
+            assert_eq!(progress, WriteProgress::Decided(replaced));
         }
     }
 
     #[test]
     fn one_that_may_come_again_and_one_that_is_outbid_are_enough_for_another_try() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), Progress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), Progress::Outbid);
+        assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
     }
 
     #[test]
@@ -249,16 +254,16 @@ mod tests {
         silent.on_answer(NodeId(1), Status::Yes, false);
         silent.targets.set(NodeId(2), Status::Unsent);
         let unknown = Outcome::Unknown(Why::TimedOut { answered: 1, needed: 3 });
-        assert_eq!(silent.on_timeout(), Progress::Decided(unknown));
-        assert_eq!(silent.on_timeout(), Progress::Pending, "it ends once");
-        assert_eq!(silent.on_answer(NodeId(3), Status::Yes, false), Progress::Pending);
+        assert_eq!(silent.on_timeout(), WriteProgress::Decided(unknown));
+        assert_eq!(silent.on_timeout(), WriteProgress::Pending, "it ends once");
+        assert_eq!(silent.on_answer(NodeId(3), Status::Yes, false), WriteProgress::Pending);
 
         let mut refused = write(2);
         for node in 1..=3 {
             refused.targets.set(NodeId(node), Status::Again(Reason::Frozen));
         }
         let nothing = Outcome::NotApplied(Why::Refused(Reason::Frozen));
-        assert_eq!(refused.on_timeout(), Progress::Decided(nothing));
+        assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
     }
 
     #[test]
@@ -268,7 +273,7 @@ mod tests {
             let mut write = write(2);
             write.on_answer(NodeId(3), third, false);
             write.on_answer(NodeId(1), Status::Outbid, false);
-            assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), Progress::Outbid);
+            assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
             // Later tries that leave no copy do not change the outcome.
             for number in 1..=2 {
                 write
@@ -279,7 +284,7 @@ mod tests {
             let why = Why::Refused(Reason::DiskFull);
             let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
             let progress = write.on_answer(NodeId(1), full, false);
-            assert_eq!(progress, Progress::Decided(ended), "{third:?}");
+            assert_eq!(progress, WriteProgress::Decided(ended), "{third:?}");
         }
     }
 
@@ -296,7 +301,7 @@ mod tests {
             write.targets.set(NodeId(1), full);
             let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
             let progress = write.on_answer(NodeId(2), full, false);
-            assert_eq!(progress, Progress::Decided(ended), "{left:?}");
+            assert_eq!(progress, WriteProgress::Decided(ended), "{left:?}");
         }
     }
 }

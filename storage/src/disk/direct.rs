@@ -28,7 +28,7 @@ use std::rc::Rc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use self::creation::{Creation, Progress};
+use self::creation::{Creation, CreationProgress};
 use super::port::{Ended, Inbox, IoPort, Work};
 use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_no_room};
 
@@ -309,12 +309,12 @@ impl DirectDisk {
             self.on_direct_refused();
         }
         match progress {
-            Progress::Next(work) => self.begin(id, UnderWay::Create(creation), work),
-            Progress::Made(descriptor) => {
+            CreationProgress::Next(work) => self.begin(id, UnderWay::Create(creation), work),
+            CreationProgress::Made(descriptor) => {
                 self.files.insert(creation.file, OpenFile::new(descriptor, creation.bytes));
                 self.end(id, Ok(()), None);
             }
-            Progress::Failed(error, descriptor) => {
+            CreationProgress::Failed(error, descriptor) => {
                 self.leaving.extend(descriptor);
                 self.end(id, Err(error), None);
             }

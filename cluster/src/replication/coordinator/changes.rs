@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::super::expiry;
 use super::super::op::{Common, Computed, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
 use super::super::quorum::Quorum;
-use super::super::round::{Phase, Progress, Round};
+use super::super::round::{Phase, Round, RoundProgress};
 use super::AGAIN;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
@@ -223,23 +223,23 @@ impl Coordinator {
         self.on_round(now, id, progress);
     }
 
-    fn on_round(&mut self, now: Now, id: OpId, progress: Progress) {
+    fn on_round(&mut self, now: Now, id: OpId, progress: RoundProgress) {
         match progress {
-            Progress::Pending => {}
-            Progress::Compute(record, version) => self.compute(now, id, record, version),
-            Progress::Adopt(record) => {
+            RoundProgress::Pending => {}
+            RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
+            RoundProgress::Adopt(record) => {
                 let ballot = self.rounds[&id].ballot;
                 self.propose(now, id, Draft::from(record).stamp(ballot));
             }
-            Progress::Done => self.end_round(now, id),
-            Progress::Outbid => {
+            RoundProgress::Done => self.end_round(now, id),
+            RoundProgress::Outbid => {
                 let round = self.rounds.get_mut(&id).expect("it is under way");
                 // The pause doubles and is random, so that two proposers do not collide again and again.
                 let bound = 1_u64 << round.tries.min(6);
                 let pause = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
                 self.retries.add(now.at + pause.min(PAUSE_MAX), id);
             }
-            Progress::Failed(why) => self.fail_round(now, id, why),
+            RoundProgress::Failed(why) => self.fail_round(now, id, why),
         }
     }
 

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use super::super::expiry;
 use super::super::op::{Common, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
 use super::super::quorum::Quorum;
-use super::super::read::{Progress as Reading, QuorumRead};
-use super::super::write::{Progress as Writing, QuorumWrite};
+use super::super::read::{QuorumRead, ReadProgress};
+use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
@@ -67,11 +67,11 @@ impl Coordinator {
         self.on_writing(now, id, progress);
     }
 
-    pub(super) fn on_writing(&mut self, now: Now, id: OpId, progress: Writing) {
+    pub(super) fn on_writing(&mut self, now: Now, id: OpId, progress: WriteProgress) {
         match progress {
-            Writing::Pending => {}
-            Writing::Decided(outcome) => self.end_write(now, id, outcome),
-            Writing::Outbid => {
+            WriteProgress::Pending => {}
+            WriteProgress::Decided(outcome) => self.end_write(now, id, outcome),
+            WriteProgress::Outbid => {
                 self.stats.retries += 1;
                 probe!(true, "write made again");
                 let version = self.clock.tick(now.wall);
@@ -128,16 +128,16 @@ impl Coordinator {
         self.on_reading(now, id, progress);
     }
 
-    pub(super) fn on_reading(&mut self, now: Now, id: OpId, progress: Reading) {
+    pub(super) fn on_reading(&mut self, now: Now, id: OpId, progress: ReadProgress) {
         match progress {
-            Reading::Pending => return,
-            Reading::Decided(record) => {
+            ReadProgress::Pending => return,
+            ReadProgress::Decided(record) => {
                 if !self.tell_record(now, id, record) {
                     return;
                 }
             }
-            Reading::Failed(why) => self.report(id, Outcome::NotApplied(why)),
-            Reading::Disagreed => {
+            ReadProgress::Failed(why) => self.report(id, Outcome::NotApplied(why)),
+            ReadProgress::Disagreed => {
                 self.stats.long_reads += 1;
                 let Some(Entry::Read(read)) = self.ops.take(id) else { return };
                 return self.queue_change(now, id, read.common, ChangeKind::Read);

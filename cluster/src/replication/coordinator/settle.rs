@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use super::super::account::{Account, Charge};
 use super::super::op::{OpId, ReplicaCopy, Status, Targets};
-use super::super::read::{Progress, QuorumRead};
+use super::super::read::{QuorumRead, ReadProgress};
 use super::super::{Archive, expiry};
 use super::{Coordinator, Output, status_of};
 use crate::model::NodeId;
@@ -134,9 +134,9 @@ impl Coordinator {
                 read.on_told(ReplicaCopy { from, rank, is_sure, record, charge: None })
             }
             ReplyKind::Refused { reason, .. } => read.on_failure(from, status_of(reason)),
-            _ => Progress::Pending,
+            _ => ReadProgress::Pending,
         };
-        assert!(matches!(progress, Progress::Pending), "a read is decided once");
+        assert!(matches!(progress, ReadProgress::Pending), "a read is decided once");
         self.mend(&mut read);
         if !read.targets.is_settled() {
             self.late.insert(id, read);

@@ -21,7 +21,7 @@ use crate::model::{NodeId, Timestamp};
 use crate::topology::{CLEARED_TIMESTAMP_MAX, Change, Member, Topology};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum ProposalProgress {
     Pending,
     /// The second round can begin.
     Promised,
@@ -133,9 +133,9 @@ impl Proposal {
     }
 
     /// Takes the promise of a member.
-    pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> Progress {
+    pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> ProposalProgress {
         if self.is_accepting {
-            return Progress::Pending;
+            return ProposalProgress::Pending;
         }
         // An impossible change cannot have been accepted.
         let can_be = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
@@ -144,7 +144,7 @@ impl Proposal {
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
         if !is_majority(self.base.voters(), has_promised) || (self.is_barrier && !all_promised) {
-            return Progress::Pending;
+            return ProposalProgress::Pending;
         }
         self.choose_value()
     }
@@ -153,10 +153,10 @@ impl Proposal {
     /// have been ahead of this node's by the limit of the drift, or have given a few versions above the last
     /// removal, if they have not reached that yet. (The timestamps given out do not count otherwise: each
     /// removal would move all versions further ahead. This one moves them by less than the time that it takes.)
-    pub(super) fn press(&mut self) -> Progress {
+    pub(super) fn press(&mut self) -> ProposalProgress {
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         if !self.can_be_pressed() || !is_majority(self.base.voters(), has_promised) {
-            return Progress::Pending;
+            return ProposalProgress::Pending;
         }
         let after = |time: u64, pause| Timestamp(time).wall() + pause;
         let ahead =
@@ -174,12 +174,12 @@ impl Proposal {
     }
 
     /// Decides which change to propose, from the promises.
-    fn choose_value(&mut self) -> Progress {
+    fn choose_value(&mut self) -> ProposalProgress {
         let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
         let found = accepted.max_by_key(|(ballot, _)| *ballot);
         if let Some((_, found)) = found.filter(|(_, found)| self.may_be_chosen(found)) {
             if found.removes() && !self.is_barrier {
-                return Progress::MustFreeze;
+                return ProposalProgress::MustFreeze;
             }
             let found = found.clone();
             self.is_own = false;
@@ -189,7 +189,7 @@ impl Proposal {
             self.raise_cut();
         }
         self.is_accepting = true;
-        Progress::Promised
+        ProposalProgress::Promised
     }
 
     /// True when a change accepted at the largest ballot may have been decided: together with the
@@ -220,9 +220,9 @@ impl Proposal {
     }
 
     /// Notes that a member has accepted the change.
-    pub(super) fn on_accepted(&mut self, from: NodeId) -> Progress {
+    pub(super) fn on_accepted(&mut self, from: NodeId) -> ProposalProgress {
         if !self.is_accepting {
-            return Progress::Pending;
+            return ProposalProgress::Pending;
         }
         if !self.accepted.contains(&from) {
             self.accepted.push(from);
@@ -230,7 +230,7 @@ impl Proposal {
         let has_accepted = |node: &NodeId| self.accepted.contains(node);
         let is_chosen = is_majority(self.base.voters(), has_accepted)
             && is_majority(self.value.voters(), has_accepted);
-        if is_chosen { Progress::Chosen } else { Progress::Pending }
+        if is_chosen { ProposalProgress::Chosen } else { ProposalProgress::Pending }
     }
 }
 
@@ -266,22 +266,30 @@ mod tests {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Join(member(4)));
         assert_eq!(proposal.targets(), [NodeId(1), NodeId(2), NodeId(3)]);
-        assert_eq!(proposal.on_promise(NodeId(1), promised()), Progress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), Progress::Promised);
+        assert_eq!(proposal.on_promise(NodeId(1), promised()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
         assert_eq!(proposal.targets().len(), 4);
-        assert_eq!(proposal.on_accepted(NodeId(1)), Progress::Pending);
-        assert_eq!(proposal.on_accepted(NodeId(2)), Progress::Pending, "half of those after");
-        assert_eq!(proposal.on_accepted(NodeId(4)), Progress::Chosen);
+        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending);
+        assert_eq!(
+            proposal.on_accepted(NodeId(2)),
+            ProposalProgress::Pending,
+            "half of those after"
+        );
+        assert_eq!(proposal.on_accepted(NodeId(4)), ProposalProgress::Chosen);
     }
 
     #[test]
     fn who_is_to_go_decides_with_who_stays() {
         let base = topology(2, 1);
         let mut proposal = proposal(&base, &Change::Leave(member(2).id, true));
-        assert_eq!(proposal.on_promise(NodeId(1), promised()), Progress::Pending, "half of them");
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), Progress::Promised);
-        assert_eq!(proposal.on_accepted(NodeId(1)), Progress::Pending, "all who stay");
-        assert_eq!(proposal.on_accepted(NodeId(2)), Progress::Chosen);
+        assert_eq!(
+            proposal.on_promise(NodeId(1), promised()),
+            ProposalProgress::Pending,
+            "half of them"
+        );
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
+        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending, "all who stay");
+        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
     #[test]
@@ -296,7 +304,7 @@ mod tests {
             }
             assert_eq!(proposal.targets().len(), 7);
             assert!(!proposal.can_be_pressed(), "it has come further");
-            assert_eq!(proposal.press(), Progress::Pending);
+            assert_eq!(proposal.press(), ProposalProgress::Pending);
         }
     }
 
@@ -326,10 +334,13 @@ mod tests {
             proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
             let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
             if is_barrier {
-                assert_eq!((progress, proposal.press()), (Progress::Pending, Progress::Promised));
+                assert_eq!(
+                    (progress, proposal.press()),
+                    (ProposalProgress::Pending, ProposalProgress::Promised)
+                );
                 assert_eq!(proposal.change, found);
             } else {
-                assert_eq!(progress, Progress::MustFreeze);
+                assert_eq!(progress, ProposalProgress::MustFreeze);
             }
         }
     }
@@ -345,14 +356,14 @@ mod tests {
         let mut proposal = begun();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
-        assert_eq!(proposal.on_promise(NodeId(3), promise(None)), Progress::Promised);
+        assert_eq!(proposal.on_promise(NodeId(3), promise(None)), ProposalProgress::Promised);
         assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
 
         // The third member may have accepted the change, too: then it is decided.
         let mut proposal = begun();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
-        assert_eq!(proposal.press(), Progress::Promised);
+        assert_eq!(proposal.press(), ProposalProgress::Promised);
         assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
         let mut proposal = begun();
         proposal.on_promise(NodeId(1), promise(accepted()));
@@ -366,13 +377,13 @@ mod tests {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
         let full = promised();
-        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), Progress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), Progress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(3), full), Progress::Pending);
-        assert_eq!(proposal.press(), Progress::Promised);
-        assert_eq!(proposal.on_accepted(NodeId(3)), Progress::Pending);
-        assert_eq!(proposal.on_accepted(NodeId(3)), Progress::Pending);
-        assert_eq!(proposal.on_accepted(NodeId(2)), Progress::Chosen);
+        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(3), full), ProposalProgress::Pending);
+        assert_eq!(proposal.press(), ProposalProgress::Promised);
+        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
+        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
+        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
     #[test]
@@ -381,11 +392,15 @@ mod tests {
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
         assert_eq!(proposal.targets().len(), 3);
         proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
-        assert_eq!(proposal.press(), Progress::Pending, "one is no majority");
+        assert_eq!(proposal.press(), ProposalProgress::Pending, "one is no majority");
         let ahead = Promise { latest: 900, ..promised() };
-        assert_eq!(proposal.on_promise(NodeId(3), ahead), Progress::Pending, "one may be ahead");
+        assert_eq!(
+            proposal.on_promise(NodeId(3), ahead),
+            ProposalProgress::Pending,
+            "one may be ahead"
+        );
         let mut pressed = Proposal { promises: proposal.promises.clone(), ..proposal };
-        assert_eq!(pressed.on_promise(NodeId(2), promised()), Progress::Promised);
+        assert_eq!(pressed.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
         assert_eq!(pressed.value.cleared_timestamp, 901);
         assert_eq!(pressed.value.epoch, base.epoch + 1);
     }
@@ -403,9 +418,9 @@ mod tests {
             let mut proposal = proposal(&base, &Change::Clear(cleared + 1, 1));
             (proposal.begun_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
             proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
-            assert_eq!(proposal.press(), Progress::Pending, "one is no majority");
+            assert_eq!(proposal.press(), ProposalProgress::Pending, "one is no majority");
             proposal.on_promise(NodeId(3), Promise { latest, ..promised() });
-            assert_eq!(proposal.press(), Progress::Promised);
+            assert_eq!(proposal.press(), ProposalProgress::Promised);
             assert_eq!(proposal.value.cleared_timestamp, cut);
         }
     }
@@ -418,7 +433,7 @@ mod tests {
         let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, theirs.clone()));
         proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
         proposal.on_promise(NodeId(2), promised());
-        assert_eq!(proposal.press(), Progress::Promised);
+        assert_eq!(proposal.press(), ProposalProgress::Promised);
         assert_eq!(proposal.change, theirs);
     }
 
@@ -430,7 +445,7 @@ mod tests {
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
             proposal.on_promise(NodeId(2), promised());
-            assert_eq!(proposal.press(), Progress::Promised);
+            assert_eq!(proposal.press(), ProposalProgress::Promised);
             assert!(proposal.is_own && proposal.change.removes());
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::acceptor::Ballot;
 use super::news::{News, Stamp};
-use super::proposal::{Progress, Proposal};
+use super::proposal::{Proposal, ProposalProgress};
 use super::request::Request;
 use super::{
     ATTEMPT, Agreement, ChangeRequest, Failure, GIVE_WAY, Output, PRESS, REQUESTED_COUNT_MAX, Tag,
@@ -182,18 +182,18 @@ impl Agreement {
         (proposal.ballot == ballot).then_some((proposal, node))
     }
 
-    pub(super) fn on_progress(&mut self, now: Instant, progress: Progress) {
+    pub(super) fn on_progress(&mut self, now: Instant, progress: ProposalProgress) {
         match progress {
-            Progress::Pending => {}
-            Progress::Promised => {
+            ProposalProgress::Pending => {}
+            ProposalProgress::Promised => {
                 self.note_vote();
                 self.ask_targets();
             }
-            Progress::MustFreeze => {
+            ProposalProgress::MustFreeze => {
                 self.must_freeze = true;
                 self.give_up(now, Refusal::Busy);
             }
-            Progress::Chosen => {
+            ProposalProgress::Chosen => {
                 let (proposal, _) = self.proposal.take().expect("it has progressed");
                 let (fulfilled, cut) = (self.take_fulfilled(&proposal), proposal.open_cut());
                 self.tell_all(now, proposal);

@@ -20,7 +20,7 @@ use crate::shards::Shards;
 use crate::transaction::execution::{
     Execution, Participants, Report, TransactionId, TransactionStep,
 };
-use crate::transaction::{Progress, Transaction};
+use crate::transaction::{Transaction, TransactionProgress};
 use crate::wait::Done;
 
 /// A transaction with more keys would not end within a turn, so that the attempt would be wasted.
@@ -79,7 +79,7 @@ impl Core {
         transaction: Transaction,
         reply_slot: ReplySlot,
     ) -> Option<Done<Vec<u8>>> {
-        let mut progress = Progress::default();
+        let mut progress = TransactionProgress::default();
         let keys = transaction.keys().map(|(key, _)| key);
         let run =
             |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);

@@ -136,8 +136,8 @@ impl ReplyScanner {
         }
         while self.values_left > 0 {
             let element = match Element::read(input, self.position, self.line_end_min)? {
-                Progress::Whole(element) => element,
-                Progress::Cut { input_len_min, line_end_min } => {
+                Parsed::Whole(element) => element,
+                Parsed::Cut { input_len_min, line_end_min } => {
                     self.input_len_min = input_len_min;
                     self.line_end_min = line_end_min;
                     return Ok(None);
@@ -182,7 +182,7 @@ pub(super) struct Element {
 }
 
 /// The state of an element that may have arrived in part.
-pub(super) enum Progress {
+pub(super) enum Parsed {
     Whole(Element),
     Cut {
         /// Input shorter than this is also incomplete.
@@ -199,18 +199,14 @@ impl Element {
         input: &[u8],
         position: usize,
         line_end_min: usize,
-    ) -> Result<Progress, ReplyError> {
+    ) -> Result<Parsed, ReplyError> {
         if let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) {
             return Self::bulk(input, b'$', position + header_len, bulk_len, position);
         }
         Self::read_line(input, position, line_end_min)
     }
 
-    fn read_line(
-        input: &[u8],
-        position: usize,
-        line_end_min: usize,
-    ) -> Result<Progress, ReplyError> {
+    fn read_line(input: &[u8], position: usize, line_end_min: usize) -> Result<Parsed, ReplyError> {
         if let Some(&tag) = input.get(position)
             && !TAGS.contains(&tag)
         {
@@ -222,17 +218,11 @@ impl Element {
             if input.len() > window.len() {
                 return Err(ReplyError::Unterminated);
             }
-            return Ok(Progress::Cut {
-                input_len_min: input.len() + 1,
-                line_end_min: window.len(),
-            });
+            return Ok(Parsed::Cut { input_len_min: input.len() + 1, line_end_min: window.len() });
         };
         match input.get(line_end + 1) {
             None => {
-                return Ok(Progress::Cut {
-                    input_len_min: input.len() + 1,
-                    line_end_min: line_end,
-                });
+                return Ok(Parsed::Cut { input_len_min: input.len() + 1, line_end_min: line_end });
             }
             Some(b'\n') => {}
             Some(_) => return Err(ReplyError::Unterminated),
@@ -259,7 +249,7 @@ impl Element {
             }
             other => return Err(ReplyError::UnknownType(other)),
         };
-        Ok(Progress::Whole(element))
+        Ok(Parsed::Whole(element))
     }
 
     /// The element whose text of `bulk_len` bytes begins at `start`.
@@ -270,12 +260,12 @@ impl Element {
         start: usize,
         bulk_len: usize,
         position: usize,
-    ) -> Result<Progress, ReplyError> {
+    ) -> Result<Parsed, ReplyError> {
         let text_end = start.checked_add(bulk_len).ok_or(ReplyError::InvalidLength)?;
         let end = text_end.checked_add(2).ok_or(ReplyError::InvalidLength)?;
         match input.get(text_end..end) {
-            None => Ok(Progress::Cut { input_len_min: end, line_end_min: position }),
-            Some(b"\r\n") => Ok(Progress::Whole(Self {
+            None => Ok(Parsed::Cut { input_len_min: end, line_end_min: position }),
+            Some(b"\r\n") => Ok(Parsed::Whole(Self {
                 tag,
                 text: start..text_end,
                 is_null: false,

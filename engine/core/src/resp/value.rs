@@ -1,6 +1,6 @@
 //! Replies as owned values, for tests and for clients that send few commands.
 
-use super::client::{Element, Progress, ReplyError, scan_reply};
+use super::client::{Element, Parsed, ReplyError, scan_reply};
 use super::header::parse_integer;
 
 /// Largest depth of nested values in a reply.
@@ -109,11 +109,11 @@ impl Reader<'_> {
 
     fn next(&mut self) -> Result<Element, ReplyError> {
         match Element::read(self.input, self.position, self.position)? {
-            Progress::Whole(element) => {
+            Parsed::Whole(element) => {
                 self.position = element.end;
                 Ok(element)
             }
-            Progress::Cut { .. } => Err(ReplyError::Unterminated),
+            Parsed::Cut { .. } => Err(ReplyError::Unterminated),
         }
     }
 }

@@ -17,7 +17,7 @@ use gridkv_cluster::{Token, WallTime};
 use smallvec::SmallVec;
 
 use super::commit::Commit;
-use super::{Progress, Transaction};
+use super::{Transaction, TransactionProgress};
 use crate::commands::failure::Failure;
 use crate::commands::scope::{PART_TIME, TransactionScope};
 use crate::error::Error;
@@ -80,7 +80,7 @@ pub(crate) struct Execution {
     pub(crate) access: Access,
     /// In the order of cores.
     pub(crate) stops: SmallVec<[Stop; 2]>,
-    pub(crate) progress: Progress,
+    pub(crate) progress: TransactionProgress,
     /// The reports that the client's core has to wait for.
     pub(crate) report_count: usize,
     /// In the order of tokens, and so of cores. They move into the overlay when it runs.
@@ -120,7 +120,7 @@ impl Execution {
             access: transaction.access(),
             transaction,
             stops,
-            progress: Progress::default(),
+            progress: TransactionProgress::default(),
             report_count: 1,
             value_bytes: 0,
             overlay: None,

@@ -78,7 +78,7 @@ pub struct Watch {
 
 /// How far a transaction has run.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct TransactionProgress {
     /// The next request.
     next: usize,
     memo: Memo,
@@ -197,11 +197,11 @@ impl Transaction {
     pub(crate) fn resume<'s>(
         &'s self,
         scope: TransactionScope<'s>,
-        progress: &mut Progress,
+        progress: &mut TransactionProgress,
     ) -> Result<(), Error> {
         let scope = &mut scope.with_rights_of(self.rights.as_deref());
         scope.may_pause = true;
-        let Progress { next, memo, out } = progress;
+        let TransactionProgress { next, memo, out } = progress;
         if self.is_multi && out.is_empty() {
             for Watch { key, version } in &self.watches {
                 let key = scope.key(key);

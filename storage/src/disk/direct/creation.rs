@@ -42,7 +42,7 @@ enum Step {
 
 /// The result of a step.
 #[derive(Debug)]
-pub(super) enum Progress {
+pub(super) enum CreationProgress {
     /// The next operation.
     Next(Work),
     /// The file exists and is durable.
@@ -106,11 +106,11 @@ impl Creation {
     }
 
     /// Handles the end of an operation.
-    pub(super) fn on_ended(&mut self, work: Work, result: io::Result<()>) -> Progress {
+    pub(super) fn on_ended(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
         if let Work::Open { opened: Some(opened), .. } = work {
             self.descriptor = Some(Rc::new(opened));
             self.step = Step::Reserve;
-            return Progress::Next(self.reserve());
+            return CreationProgress::Next(self.reserve());
         }
         match result {
             Ok(()) => self.on_done(work),
@@ -118,9 +118,9 @@ impl Creation {
         }
     }
 
-    fn on_done(&mut self, work: Work) -> Progress {
+    fn on_done(&mut self, work: Work) -> CreationProgress {
         match self.step {
-            Step::Clear => Progress::Next(self.open()),
+            Step::Clear => CreationProgress::Next(self.open()),
             Step::Open => panic!("a file that was opened has a descriptor"),
             Step::Reserve if self.is_written => self.zeros(0, zeroed(0)),
             Step::Reserve => self.sync_file(),
@@ -134,7 +134,7 @@ impl Creation {
                 self.sync_directory()
             }
             Step::SyncDirectory => {
-                Progress::Made(self.descriptor.take().expect("an open file is synced"))
+                CreationProgress::Made(self.descriptor.take().expect("an open file is synced"))
             }
             Step::Remove => {
                 self.step = Step::SyncRemoval;
@@ -144,15 +144,15 @@ impl Creation {
         }
     }
 
-    fn on_failed(&mut self, error: io::Error) -> Progress {
+    fn on_failed(&mut self, error: io::Error) -> CreationProgress {
         let errno = Errno::from_io_error(&error);
         match self.step {
-            Step::Clear if errno == Some(Errno::NOENT) => Progress::Next(self.open()),
+            Step::Clear if errno == Some(Errno::NOENT) => CreationProgress::Next(self.open()),
             // An existing file that cannot be removed is left alone.
-            Step::Clear => Progress::Failed(error, None),
+            Step::Clear => CreationProgress::Failed(error, None),
             Step::Open if self.is_direct && errno == Some(Errno::INVAL) => {
                 self.is_direct = false;
-                Progress::Next(self.open())
+                CreationProgress::Next(self.open())
             }
             Step::Reserve if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 self.zeros(0, zeroed(0))
@@ -167,14 +167,14 @@ impl Creation {
                 self.failure = Some(error);
                 self.step = Step::Remove;
                 let (directory, name) = (Rc::clone(&self.directory), self.name.clone());
-                Progress::Next(Work::Unlink { directory, name })
+                CreationProgress::Next(Work::Unlink { directory, name })
             }
         }
     }
 
-    fn fail(&mut self) -> Progress {
+    fn fail(&mut self) -> CreationProgress {
         let failure = self.failure.take().expect("a file is removed after a failure");
-        Progress::Failed(failure, self.descriptor.take())
+        CreationProgress::Failed(failure, self.descriptor.take())
     }
 
     fn open_descriptor(&self) -> Rc<OwnedFd> {
@@ -186,23 +186,31 @@ impl Creation {
     }
 
     /// Writes the next piece, with the buffer of the last one.
-    fn zeros(&mut self, offset: u64, mut buffer: Buffer) -> Progress {
+    fn zeros(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
         assert!(offset < self.bytes);
         self.step = Step::Zeros { offset };
         let len = (self.bytes - offset).min(ZEROS_BYTES);
         buffer.resize(usize::try_from(len).expect("a piece is small"), 0);
         let descriptor = self.open_descriptor();
-        Progress::Next(Work::Write { descriptor, offset, buffer, durable: Some(self.method) })
+        CreationProgress::Next(Work::Write {
+            descriptor,
+            offset,
+            buffer,
+            durable: Some(self.method),
+        })
     }
 
-    fn sync_file(&mut self) -> Progress {
+    fn sync_file(&mut self) -> CreationProgress {
         self.step = Step::SyncFile;
-        Progress::Next(Work::Sync { descriptor: self.open_descriptor(), is_data_only: false })
+        CreationProgress::Next(Work::Sync {
+            descriptor: self.open_descriptor(),
+            is_data_only: false,
+        })
     }
 
-    fn sync_directory(&self) -> Progress {
+    fn sync_directory(&self) -> CreationProgress {
         let descriptor = Rc::clone(&self.directory);
-        Progress::Next(Work::Sync { descriptor, is_data_only: false })
+        CreationProgress::Next(Work::Sync { descriptor, is_data_only: false })
     }
 }
 
@@ -236,8 +244,10 @@ mod tests {
         Work::Open { directory, name, flags, opened: Some(descriptor()) }
     }
 
-    fn next(progress: Progress) -> Work {
-        let Progress::Next(work) = progress else { panic!("there is more to do: {progress:?}") };
+    fn next(progress: CreationProgress) -> Work {
+        let CreationProgress::Next(work) = progress else {
+            panic!("there is more to do: {progress:?}")
+        };
         work
     }
 
@@ -260,7 +270,7 @@ mod tests {
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
         work = next(it.on_ended(work, Ok(())));
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
-        assert!(matches!(it.on_ended(work, Ok(())), Progress::Made(_)));
+        assert!(matches!(it.on_ended(work, Ok(())), CreationProgress::Made(_)));
     }
 
     #[test]
@@ -272,7 +282,8 @@ mod tests {
         assert!(matches!(work, Work::Unlink { .. }));
         let work = next(it.on_ended(work, Ok(())));
         assert!(matches!(work, Work::Sync { .. }));
-        let Progress::Failed(error, Some(_)) = it.on_ended(work, Err(Errno::IO.into())) else {
+        let CreationProgress::Failed(error, Some(_)) = it.on_ended(work, Err(Errno::IO.into()))
+        else {
             panic!("it has failed, with a descriptor to close");
         };
         assert_eq!(Errno::from_io_error(&error), Some(Errno::NOSPC));
@@ -282,7 +293,8 @@ mod tests {
     fn a_file_whose_name_cannot_be_cleared_is_not_made_and_the_one_there_not_touched() {
         let mut it = creation(4096, true);
         let clear = it.clear();
-        let Progress::Failed(error, None) = it.on_ended(clear, Err(Errno::BUSY.into())) else {
+        let CreationProgress::Failed(error, None) = it.on_ended(clear, Err(Errno::BUSY.into()))
+        else {
             panic!("it has failed, with nothing to close");
         };
         assert_eq!(Errno::from_io_error(&error), Some(Errno::BUSY));

@@ -16,11 +16,11 @@ pub(super) struct Closing {
     data_end: usize,
     /// All commits of the segment are durable from this position on.
     pub(super) after: LogPosition,
-    progress: Progress,
+    progress: ClosingProgress,
     is_writing: bool,
 }
 
-enum Progress {
+enum ClosingProgress {
     /// Some commits may not be durable yet.
     Making(Contents),
     /// The remaining contents, and the offset for the next piece.
@@ -31,8 +31,8 @@ impl Closing {
     /// Memory of the contents, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match &self.progress {
-            Progress::Making(contents) => contents.bytes(),
-            Progress::Writing { pieces, .. } => pieces.iter().map(Buffer::capacity).sum(),
+            ClosingProgress::Making(contents) => contents.bytes(),
+            ClosingProgress::Writing { pieces, .. } => pieces.iter().map(Buffer::capacity).sum(),
         }
     }
 }
@@ -47,7 +47,7 @@ impl<D: Disk> Log<D> {
             file: active.file,
             data_end: active.end,
             after: self.position,
-            progress: Progress::Making(active.contents),
+            progress: ClosingProgress::Making(active.contents),
             is_writing: false,
         });
     }
@@ -63,7 +63,7 @@ impl<D: Disk> Log<D> {
             file,
             data_end: data_end as usize,
             after: LogPosition(0),
-            progress: Progress::Making(contents),
+            progress: ClosingProgress::Making(contents),
             is_writing: false,
         });
     }
@@ -100,7 +100,7 @@ impl<D: Disk> Log<D> {
         if closing.is_writing || closing.after > self.durable {
             return;
         }
-        if let Progress::Making(contents) = &mut closing.progress {
+        if let ClosingProgress::Making(contents) = &mut closing.progress {
             let file_bytes =
                 self.files[closing.file.0 as usize].expect("it is there").bytes as usize;
             let contents = std::mem::replace(contents, Contents::new(file_bytes));
@@ -108,9 +108,9 @@ impl<D: Disk> Log<D> {
             let trailer = contents.trailer(data_end, version_max);
             let offset = (file_bytes - contents_bytes(contents.count() as usize)) as u64;
             let pieces = contents.close(closing.id, &trailer);
-            closing.progress = Progress::Writing { pieces, offset };
+            closing.progress = ClosingProgress::Writing { pieces, offset };
         }
-        let Progress::Writing { pieces, offset } = &mut closing.progress else { return };
+        let ClosingProgress::Writing { pieces, offset } = &mut closing.progress else { return };
         let buffer = pieces.pop_front().expect("what is whole is not closing any more");
         let (file, at) = (closing.file, *offset);
         *offset += buffer.len() as u64;
@@ -123,7 +123,7 @@ impl<D: Disk> Log<D> {
         assert!(closing.is_writing);
         closing.is_writing = false;
         if let Err(error) = result {
-            if let (Progress::Writing { pieces, offset }, Some(buffer)) =
+            if let (ClosingProgress::Writing { pieces, offset }, Some(buffer)) =
                 (&mut closing.progress, buffer)
                 && is_no_room(error)
             {
@@ -133,7 +133,8 @@ impl<D: Disk> Log<D> {
             }
             return self.fail(error);
         }
-        if matches!(&closing.progress, Progress::Writing { pieces, .. } if pieces.is_empty()) {
+        if matches!(&closing.progress, ClosingProgress::Writing { pieces, .. } if pieces.is_empty())
+        {
             let file = closing.file;
             self.closing.pop_front();
             let file = self.file_mut(file);
