@@ -28,15 +28,15 @@ use crate::wire::VERSION_ZONES;
 /// A cached layout with a hash of its inputs: filled slots do not change a layout, which takes a
 /// millisecond to compute for a hundred members. It is not part of the topology's value.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Known(OnceLock<(u64, Arc<Layout>)>);
+pub(super) struct CachedLayout(OnceLock<(u64, Arc<Layout>)>);
 
-impl PartialEq for Known {
+impl PartialEq for CachedLayout {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Known {}
+impl Eq for CachedLayout {}
 
 impl Topology {
     /// The layout of this topology, computed once.
@@ -49,7 +49,7 @@ impl Topology {
     /// Drops a cached layout that belongs to an earlier topology.
     pub(super) fn forget_layout(&mut self) {
         if self.known.0.get().is_some_and(|(of, _)| *of != source_of(self)) {
-            self.known = Known::default();
+            self.known = CachedLayout::default();
         }
     }
 }

@@ -137,7 +137,7 @@ pub struct Topology {
     pub version: u16,
     /// See [`Topology::layout`].
     #[rkyv(with = rkyv::with::Skip)]
-    known: layout::Known,
+    known: layout::CachedLayout,
 }
 
 /// The bytes are not a topology.
@@ -174,7 +174,7 @@ impl Topology {
             collection: Box::new(Collection::new()),
             behind: Vec::new(),
             revoked: Vec::new(),
-            known: layout::Known::default(),
+            known: layout::CachedLayout::default(),
         }
     }
 

@@ -63,7 +63,7 @@ pub struct Records<'a> {
 }
 
 #[derive(Archive, Serialize, Deserialize)]
-struct Known {
+struct WireRecord {
     token: u64,
     timestamp: u64,
     node: u16,
@@ -72,7 +72,7 @@ struct Known {
 #[derive(Archive, Serialize, Deserialize)]
 enum Body {
     Digest(u64, u64),
-    Versions(Vec<Known>),
+    Versions(Vec<WireRecord>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -139,12 +139,12 @@ pub fn first_token(mutation: &Mutation<'_>) -> Option<Token> {
     Some(Token(u64::from_be_bytes(mutation.key.try_into().ok()?)))
 }
 
-fn known((token, version): &(Token, Version)) -> Known {
-    Known { token: token.0, timestamp: version.timestamp.0, node: version.node.0 }
+fn known((token, version): &(Token, Version)) -> WireRecord {
+    WireRecord { token: token.0, timestamp: version.timestamp.0, node: version.node.0 }
 }
 
-fn version(known: &Known) -> (Token, Version) {
-    let Known { token, timestamp, node } = *known;
+fn version(known: &WireRecord) -> (Token, Version) {
+    let WireRecord { token, timestamp, node } = *known;
     (Token(token), Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
 }
 

@@ -10,7 +10,7 @@
 use gridkv_cluster::{Mutation, Token, Version};
 
 use super::format::{self, Kind, record_bytes};
-use super::index::{Ident, Known};
+use super::index::{Ident, Indexed};
 use super::log::{Append, Priority};
 use super::reads::Loaded;
 use super::walks::Content;
@@ -35,7 +35,7 @@ struct Bounds {
 /// A key found by a walk.
 pub(super) struct Visit {
     pub(super) ident: Ident,
-    pub(super) known: Known,
+    pub(super) known: Indexed,
     /// True for a deletion, and for a record whose value was freed.
     is_dead: bool,
 }
@@ -185,7 +185,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Removes a record from the index, which makes it dead in its file.
-    fn remove_known(&mut self, ident: Ident, known: &Known) {
+    fn remove_known(&mut self, ident: Ident, known: &Indexed) {
         self.index.remove(ident);
         self.forsake(known);
         if known.is_tombstone {

@@ -618,13 +618,13 @@ impl<D: Disk> FileStorage<D> {
     fn point(
         &mut self,
         ident: super::Ident,
-        known: super::Known,
+        known: super::Indexed,
         mutation: &Mutation<'_>,
         to: Place,
     ) {
         let payload = gridkv_cluster::mutation::payload_bytes(mutation);
         self.forsake(&known);
-        let moved = super::Known {
+        let moved = super::Indexed {
             place: to,
             payload_bytes: u32::try_from(payload).expect("it was a record"),
             ..known

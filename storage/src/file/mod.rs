@@ -73,7 +73,7 @@ use self::compact::Compaction;
 pub use self::failure::OpenFailure;
 use self::forgotten::Endings;
 use self::format::{Kind, record_bytes};
-use self::index::{Ident, Index, Known, Place};
+use self::index::{Ident, Index, Indexed, Place};
 use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
     OfflineError, Restored, ShardCopy, ShardReport, check_shard, read_copies, restore,
@@ -216,14 +216,14 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// The index entry of the key's live record.
-    fn find_live(&self, ident: Ident, now: WallTime) -> Option<Known> {
+    fn find_live(&self, ident: Ident, now: WallTime) -> Option<Indexed> {
         let known = self.index.find(ident)?;
         let is_live = !known.is_tombstone && !is_past(known.expires_at, now);
         is_live.then_some(known)
     }
 
     /// The record of an index entry, if it is in memory outside the cache.
-    fn in_memory(&self, ident: Ident, key: &[u8], known: &Known) -> Lookup<'_> {
+    fn in_memory(&self, ident: Ident, key: &[u8], known: &Indexed) -> Lookup<'_> {
         let record = if let Some(loaded) = self.reads.loaded(ident, known.place) {
             match loaded.record() {
                 Some(record) => Some(record),
@@ -252,7 +252,7 @@ impl<D: Disk> FileStorage<D> {
         mutation: &Mutation<'_>,
         token: Token,
         now: WallTime,
-    ) -> Result<Option<Known>, Error> {
+    ) -> Result<Option<Indexed>, Error> {
         let is_kept = self.tombstones == Tombstones::Keep;
         let is_dead = mutation.value.is_none() || (is_past(mutation.expires_at, now) && !is_kept);
         let expires_at = mutation.expires_at.filter(|_| is_kept);
@@ -267,7 +267,7 @@ impl<D: Disk> FileStorage<D> {
             priority: if is_dead { Priority::MakesRoom } else { Priority::Ordinary },
         })?;
         let payload = u32::try_from(payload_bytes(written)).expect("it was checked");
-        let known = Known {
+        let known = Indexed {
             place,
             version: mutation.version,
             expires_at: written.expires_at,
@@ -333,7 +333,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Counts a record that the index points to from here on.
-    fn adopt(&mut self, known: &Known) {
+    fn adopt(&mut self, known: &Indexed) {
         self.count_live(known);
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         let file = self.log.file_mut(known.place.file);
@@ -344,13 +344,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Adds a record to the live bytes of its file.
-    fn count_live(&mut self, known: &Known) {
+    fn count_live(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         self.log.file_mut(known.place.file).live_bytes += bytes;
     }
 
     /// Removes a record from the live bytes of its file.
-    fn forsake(&mut self, known: &Known) {
+    fn forsake(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         let file = self.log.file_mut(known.place.file);
         assert!(file.live_bytes >= bytes, "what is live is counted");
@@ -375,7 +375,7 @@ impl<D: Disk> FileStorage<D> {
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
             }
             Tombstones::Keep => {
-                let ended = Known { is_tombstone: true, ..known };
+                let ended = Indexed { is_tombstone: true, ..known };
                 self.index.put(ident, &ended);
                 // Compaction frees the space of the value.
                 let bytes = record_bytes(known.payload_bytes as usize) as u64;
@@ -421,8 +421,8 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// A random live record.
-    fn draw_live(&mut self, now: WallTime) -> Option<(Ident, Known)> {
-        let is_live = |known: &Known| !known.is_tombstone && !is_past(known.expires_at, now);
+    fn draw_live(&mut self, now: WallTime) -> Option<(Ident, Indexed)> {
+        let is_live = |known: &Indexed| !known.is_tombstone && !is_past(known.expires_at, now);
         for _ in 0..DRAW_COUNT_MAX {
             let drawn = self.index.draw(self.rng.u64(..), self.rng.u64(..));
             if let Some((ident, known)) = drawn.filter(|(_, known)| is_live(known)) {
@@ -432,7 +432,7 @@ impl<D: Disk> FileStorage<D> {
         self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_PARTS, is_live)
     }
 
-    fn entry<'a>(&self, token: Token, key: &'a [u8], known: &Known) -> Entry<'a> {
+    fn entry<'a>(&self, token: Token, key: &'a [u8], known: &Indexed) -> Entry<'a> {
         Entry { token, key, version: known.version, expires_at: known.expires_at }
     }
 
@@ -477,12 +477,12 @@ impl<D: Disk> FileStorage<D> {
 
 impl<D: Disk> FileStorage<D> {
     /// True when the record's key is in memory.
-    fn has_key(&self, ident: Ident, known: &Known) -> bool {
+    fn has_key(&self, ident: Ident, known: &Indexed) -> bool {
         self.key_of(ident, known).is_some()
     }
 
     /// The record's key, if it is in memory.
-    fn key_of(&self, ident: Ident, known: &Known) -> Option<&[u8]> {
+    fn key_of(&self, ident: Ident, known: &Indexed) -> Option<&[u8]> {
         if let Some(loaded) = self.reads.loaded(ident, known.place) {
             return loaded.key();
         }
@@ -494,7 +494,7 @@ impl<D: Disk> FileStorage<D> {
         cached.or_else(|| self.walks.key(ident))
     }
 
-    fn with_key(&self, ident: Ident, known: &Known, visit: impl FnOnce(&[u8])) {
+    fn with_key(&self, ident: Ident, known: &Indexed, visit: impl FnOnce(&[u8])) {
         if let Some(key) = self.key_of(ident, known) {
             visit(key);
         }

@@ -12,7 +12,7 @@ use super::FileStorage;
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
 };
-use super::index::{Ident, Known, Place};
+use super::index::{Ident, Indexed, Place};
 use super::log::State;
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
@@ -47,7 +47,7 @@ impl Loaded {
 /// A read under way.
 struct Reading {
     ident: Ident,
-    known: Known,
+    known: Indexed,
     ticket: Ticket,
     start: usize,
     needs_value: bool,
@@ -144,7 +144,7 @@ impl Reads {
 /// A record to read.
 pub(super) struct Wanted {
     pub(super) ident: Ident,
-    pub(super) known: Known,
+    pub(super) known: Indexed,
     pub(super) needs_value: bool,
 }
 
@@ -162,7 +162,7 @@ impl<D: Disk> FileStorage<D> {
         ticket
     }
 
-    fn load_staged(&mut self, ident: Ident, known: &Known, ticket: Ticket) -> bool {
+    fn load_staged(&mut self, ident: Ident, known: &Indexed, ticket: Ticket) -> bool {
         let Some(staged) = self.log.staged(known.place) else { return false };
         let mut bytes = Buffer::new();
         let len = record_bytes_max(known.payload_bytes as usize).min(staged.len());
@@ -172,7 +172,7 @@ impl<D: Disk> FileStorage<D> {
         true
     }
 
-    fn start_read(&mut self, ident: Ident, known: Known, needs_value: bool, ticket: Ticket) {
+    fn start_read(&mut self, ident: Ident, known: Indexed, needs_value: bool, ticket: Ticket) {
         let mut len = record_bytes_max(known.payload_bytes as usize);
         if !needs_value {
             len = len.min(KEY_READ_BYTES);
@@ -238,7 +238,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Decides whether bytes are the record that the index points to.
-    fn judge(&self, ident: Ident, known: &Known, bytes: &[u8], needs_value: bool) -> Judgement {
+    fn judge(&self, ident: Ident, known: &Indexed, bytes: &[u8], needs_value: bool) -> Judgement {
         let segment = self.log.file(known.place.file).id;
         if let Some(record) = read_record(segment, bytes) {
             let key = record.mutation.key;
@@ -314,7 +314,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads a record, and blocks the caller.
-    pub(super) fn read_now(&mut self, ident: Ident, known: &Known) -> Result<Ticket, ReadError> {
+    pub(super) fn read_now(&mut self, ident: Ident, known: &Indexed) -> Result<Ticket, ReadError> {
         let ticket = self.reads.ticket();
         self.reads.pending.insert(ticket, Pending { purpose: Purpose::Use, ..Pending::default() });
         if self.load_staged(ident, known, ticket) {

@@ -33,7 +33,7 @@ use super::format::{
     DATA_START, Entry, FINGERPRINT_BITS, Kind, SegmentId, contents_bytes, is_segment_size,
     read_contents, read_key, record_bytes, record_bytes_max,
 };
-use super::index::{Gathered, Ident, Index, Known, Merged, Place};
+use super::index::{Gathered, Ident, Index, Indexed, Merged, Place};
 use super::log::{FoundLog, Log, State};
 use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
@@ -584,7 +584,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         &mut self,
         (file, id): (FileId, SegmentId),
         entry: &Entry,
-    ) -> Option<(Ident, Known)> {
+    ) -> Option<(Ident, Indexed)> {
         if entry.kind == Kind::Promise {
             // A promise above the cut counts, too: a larger promise does no harm.
             self.store.log.promised = self.store.log.promised.max(entry.version);
@@ -616,7 +616,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         let position = store.range.position(entry.token);
         let ident = Ident { position, fingerprint: entry.fingerprint };
-        let known = Known {
+        let known = Indexed {
             place: Place { file, offset: entry.offset },
             version: entry.version,
             expires_at: entry.expires_at,

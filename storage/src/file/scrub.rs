@@ -26,7 +26,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Mutation};
 
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
-use super::index::{Ident, Known};
+use super::index::{Ident, Indexed};
 use super::log::{File, State};
 use super::reads::{Purpose, Wanted};
 use super::{FileStorage, WALK_LOADS_MAX};
@@ -217,7 +217,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Writes a record that is damaged on disk again, if it is in memory.
-    pub(super) fn mend_from_cache(&mut self, ident: Ident, known: &Known) {
+    pub(super) fn mend_from_cache(&mut self, ident: Ident, known: &Indexed) {
         let token = self.range.token_at(ident.position);
         let key = token.and_then(|token| Some((token, self.cache.key_of_token(token)?.to_vec())));
         let Some((token, key)) = key.filter(|(token, key)| self.ident(*token, key) == ident) else {

@@ -6,7 +6,7 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::format::{Kind, contents_bytes, record_bytes, record_bytes_max};
-use super::index::{Ident, Known};
+use super::index::{Ident, Indexed};
 use super::log::{Append, Priority, Refusal, State};
 use super::reads::{Purpose, Wanted};
 use super::walks::Content;
@@ -111,7 +111,7 @@ impl<D: Disk> Records for FileStorage<D> {
         {
             self.give_way(0, now);
         }
-        let is_live = |it: Known| !it.is_tombstone && !is_past(it.expires_at, now);
+        let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
         Ok(Applied::Won { replaced: before.is_some_and(is_live) })
     }
 
@@ -413,7 +413,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let mut next = next.and_then(|position| self.range.token_at(position));
         let missing = found.iter().position(|(ident, known)| !self.has_key(*ident, known));
         if let Some(missing) = missing {
-            let position = |(ident, _): &(Ident, Known)| ident.position;
+            let position = |(ident, _): &(Ident, Indexed)| ident.position;
             let cut = self.cut_before((Content::Keys, from), (&found, missing), position);
             let Some((count, token)) = cut else {
                 return Step::Loading(self.fetch_keys(from, found[missing].0, budget));

@@ -34,7 +34,7 @@ pub(super) use self::stretch::Content;
 use self::stretch::{Stretch, Unread};
 use super::accepted::Visit;
 use super::format::{RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max};
-use super::index::{Ident, Known};
+use super::index::{Ident, Indexed};
 use super::{FileStorage, is_past};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
@@ -275,7 +275,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// True when a walk over keys shows the record.
-    pub(super) fn shows_key(&self, known: &Known) -> bool {
+    pub(super) fn shows_key(&self, known: &Indexed) -> bool {
         let is_live = !known.is_tombstone && !is_past(known.expires_at, self.now);
         is_live && !self.damaged_places.contains(&known.place)
     }

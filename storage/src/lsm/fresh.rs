@@ -17,7 +17,7 @@ use std::ops::RangeInclusive;
 use gridkv_cluster::{Token, Version};
 use smallvec::SmallVec;
 
-use super::record::{Known, Stored};
+use super::record::{RecordMeta, Stored};
 use crate::backend::LogPosition;
 
 /// The state of one key.
@@ -161,7 +161,7 @@ impl Fresh {
     }
 
     /// The records with versions up to this one.
-    pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, Known)> {
+    pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
         let all =
             self.by_token.iter().flat_map(|(token, it)| it.iter().map(move |it| (*token, it)));
         let known = all.filter_map(|(token, entry)| {

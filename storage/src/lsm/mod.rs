@@ -54,7 +54,7 @@ use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 use self::fresh::Fresh;
 use self::loads::Loads;
 use self::names::Listings;
-use self::record::{Known, State, Stored, expiry_key, tree_key};
+use self::record::{RecordMeta, State, Stored, expiry_key, tree_key};
 use self::scan::Found;
 use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
 use crate::backend::{
@@ -246,12 +246,12 @@ impl LsmStorage {
     }
 
     /// What the key has; `None` when only the trees know. An error when it has no record.
-    fn known(&self, token: Token, key: &[u8]) -> Option<Option<Known>> {
+    fn known(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
         if let Some(entry) = self.fresh.find(token, key) {
             return Some(entry.stored.as_ref().map(|stored| stored.known(key.len())));
         }
         let record = self.cache.kept(token, key)?;
-        Some(Some(Known {
+        Some(Some(RecordMeta {
             version: record.version,
             expires_at: record.expires_at,
             value_len: Some(record.value.len()),
@@ -264,11 +264,11 @@ impl LsmStorage {
         &mut self,
         token: Token,
         key: &[u8],
-        before: Option<Known>,
+        before: Option<RecordMeta>,
         after: Option<&Mutation<'_>>,
     ) {
         let tree_key = tree_key(&self.token_key, token, key);
-        let known = after.map(Known::of);
+        let known = after.map(RecordMeta::of);
         let Trees { records, values, expiries, names, .. } = &self.trees;
         let batch = &mut self.pending.batch;
         let name = known.and_then(|known| known.name());
@@ -292,7 +292,7 @@ impl LsmStorage {
         let stored = after.map(Stored::new);
         match (&stored, after) {
             (Some(stored), Some(mutation)) => {
-                self.state.totals.add(&Known::of(mutation));
+                self.state.totals.add(&RecordMeta::of(mutation));
                 self.pending.bytes += stored.bytes() as u64;
                 if let Some(value) = &stored.value {
                     batch.insert(values, &tree_key[..], value.clone());
@@ -324,9 +324,9 @@ impl LsmStorage {
     }
 
     /// Ends an expired record.
-    fn expire(&mut self, token: Token, key: &[u8], known: Known) {
+    fn expire(&mut self, token: Token, key: &[u8], known: RecordMeta) {
         self.counters.expired_count += 1;
-        let Known { version, expires_at, .. } = known;
+        let RecordMeta { version, expires_at, .. } = known;
         // A record that was removed leaves nothing, as the floor speaks for it.
         if self.tombstones == Tombstones::Keep && version > self.state.cleared {
             let ended = Mutation { key, value: None, version, expires_at };
@@ -343,7 +343,7 @@ impl LsmStorage {
         token: Token,
         mutation: &Mutation<'_>,
         now: WallTime,
-        before: Option<Known>,
+        before: Option<RecordMeta>,
     ) -> bool {
         let is_kept = self.tombstones == Tombstones::Keep;
         let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !is_kept;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use gridkv_cluster::{TokenKey, Version, WallTime};
 
-use super::record::{self, Known, tree_key};
+use super::record::{self, RecordMeta, tree_key};
 use super::threads::{Trees, Want, damaged};
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
@@ -164,7 +164,7 @@ impl Query {
     }
 
     /// The record of a key, if it has a value and was not removed.
-    fn look_up(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<Known>> {
+    fn look_up(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<RecordMeta>> {
         let stored = trees.read(&tree_key(&self.token_key, self.token_key.token(key), key))?;
         let known = stored.map(|stored| stored.known(key.len()));
         Ok(known.filter(|known| known.is_value() && known.version > self.removed))

@@ -103,7 +103,7 @@ pub(super) fn decode_named(
 
 /// What is known of a record without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct RecordMeta {
     pub(super) version: Version,
     pub(super) expires_at: Option<WallTime>,
     /// Length of the value; `None` for a deletion or an ended record.
@@ -111,7 +111,7 @@ pub(super) struct Known {
     pub(super) key_len: usize,
 }
 
-impl Known {
+impl RecordMeta {
     pub(super) fn of(mutation: &Mutation<'_>) -> Self {
         Self {
             version: mutation.version,
@@ -201,9 +201,9 @@ impl Stored {
         if key.is_empty() { in_tree } else { key }
     }
 
-    pub(super) fn known(&self, key_len: usize) -> Known {
+    pub(super) fn known(&self, key_len: usize) -> RecordMeta {
         let (tag, mutation) = self.sound_parts();
-        let mut known = Known { key_len, ..Known::of(&mutation) };
+        let mut known = RecordMeta { key_len, ..RecordMeta::of(&mutation) };
         if tag == APART {
             let length = mutation.value.and_then(|bytes| bytes.try_into().ok());
             let length = length.map_or(0, u64::from_be_bytes);
@@ -242,7 +242,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, known: &Known) {
+    pub(super) fn add(&mut self, known: &RecordMeta) {
         let is_value = u64::from(known.is_value());
         self.key_count += is_value;
         self.tombstone_count += 1 - is_value;
@@ -250,7 +250,7 @@ impl Totals {
         self.payload_bytes += known.payload_bytes();
     }
 
-    pub(super) fn subtract(&mut self, known: &Known) {
+    pub(super) fn subtract(&mut self, known: &RecordMeta) {
         let is_value = u64::from(known.is_value());
         self.key_count -= is_value;
         self.tombstone_count -= 1 - is_value;

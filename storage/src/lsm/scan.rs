@@ -4,7 +4,7 @@ use fjall::Slice;
 use gridkv_cluster::{Token, WallTime};
 
 use super::loads::Name;
-use super::record::{Known, Stored, split_expiry_key, split_tree_key};
+use super::record::{RecordMeta, Stored, split_expiry_key, split_tree_key};
 use super::threads::{Want, damaged};
 use super::{LsmStorage, Trees};
 use crate::backend::{Step, Ticket};
@@ -33,7 +33,7 @@ impl Found {
         self.stored.key(&self.key)
     }
 
-    pub(super) fn known(&self) -> Known {
+    pub(super) fn known(&self) -> RecordMeta {
         self.stored.known(self.key().len())
     }
 }
@@ -91,7 +91,7 @@ impl LsmStorage {
             }
             // Keys with one token are few.
             found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
-            let apart = found[begin..].iter().map(Found::known).filter(Known::is_apart);
+            let apart = found[begin..].iter().map(Found::known).filter(RecordMeta::is_apart);
             value_bytes += apart.filter_map(|known| known.value_len).sum::<usize>();
         }
     }

@@ -6,7 +6,7 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::fresh::Entry as Fresh;
 use super::loads::Name;
-use super::record::{Known, State, Stored, Totals};
+use super::record::{RecordMeta, State, Stored, Totals};
 use super::scan::Found;
 use super::threads::{Job, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep, record};
@@ -42,7 +42,7 @@ impl Records for LsmStorage {
         let is_live = known.is_some_and(|known| known.is_live(now));
         self.counters.hit_count += u64::from(is_live);
         self.counters.miss_count += u64::from(!is_live);
-        if let Some(known) = known.filter(Known::is_value)
+        if let Some(known) = known.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
         {
@@ -595,6 +595,6 @@ fn lookup(entry: &Fresh, now: WallTime) -> Lookup<'_> {
 }
 
 fn entry(found: &Found) -> Entry<'_> {
-    let Known { version, expires_at, .. } = found.known();
+    let RecordMeta { version, expires_at, .. } = found.known();
     Entry { token: found.token, key: found.key(), version, expires_at }
 }

@@ -43,7 +43,7 @@ struct Unlogged {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct RefusalLog {
     entries: VecDeque<Refusal>,
     next_id: u64,
     /// By user and reason. Entries go when a second has passed without a refusal.
@@ -53,13 +53,13 @@ struct Known {
 /// The refusals of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
-    known: Mutex<Known>,
+    known: Mutex<RefusalLog>,
     /// By the place in [`Reason::ALL`].
     counts: [AtomicU64; Reason::ALL.len()],
 }
 
 impl Refusals {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, RefusalLog> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -110,7 +110,7 @@ impl Refusals {
     }
 }
 
-impl Known {
+impl RefusalLog {
     fn log(&mut self, denied: &Denied, (user, client): (&str, &str), now: Instant) {
         let (reason, object) = (denied.reason, &denied.object);
         if let Some(unlogged) = self.unlogged.get_mut(&(user.to_owned(), reason)) {

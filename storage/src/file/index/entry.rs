@@ -81,7 +81,7 @@ pub(crate) struct Place {
 
 /// The data of a record in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct Indexed {
     pub(crate) place: Place,
     pub(crate) version: Version,
     /// Expiry of the value; for a tombstone, the expiry of the value that was freed.
@@ -91,7 +91,7 @@ pub(crate) struct Known {
     pub(crate) is_tombstone: bool,
 }
 
-impl Known {
+impl Indexed {
     /// True when there is a value that can expire.
     pub(super) const fn can_expire(&self) -> bool {
         self.expires_at.is_some() && !self.is_tombstone
@@ -157,7 +157,7 @@ impl Entry {
     /// The entry of a record, with the values that do not fit.
     // As for `Gathered::add`, which needs it.
     #[inline(always)]
-    pub(super) fn new(sort: Sort, known: &Known) -> (Self, Option<Extra>) {
+    pub(super) fn new(sort: Sort, known: &Indexed) -> (Self, Option<Extra>) {
         let (mut middle, mut rest) = (u64::from(sort.low >> LOW_BITS), place_bits(known.place));
         rest |= if known.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
@@ -219,19 +219,19 @@ impl Entry {
 
     /// The data of the entry and its extra.
     #[inline]
-    pub(super) fn known(&self, extra: Option<&Extra>) -> Known {
+    pub(super) fn known(&self, extra: Option<&Extra>) -> Indexed {
         let place = self.place();
         let rest = self.word(2);
         let is_tombstone = rest & TOMBSTONE != 0;
         if let Some(Extra { version, expires_at, payload_bytes, .. }) = extra.copied() {
-            return Known { place, version, expires_at, payload_bytes, is_tombstone };
+            return Indexed { place, version, expires_at, payload_bytes, is_tombstone };
         }
         let version = Version {
             timestamp: Timestamp(self.word(1) >> TIMESTAMP_SHIFT),
             node: NodeId((rest >> NODE_SHIFT & NODE_MASK) as u16),
         };
         let payload_bytes = (rest >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
-        Known { place, version, expires_at: None, payload_bytes, is_tombstone }
+        Indexed { place, version, expires_at: None, payload_bytes, is_tombstone }
     }
 }
 

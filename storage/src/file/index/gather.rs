@@ -5,7 +5,7 @@
 //! of their positions. Each of these groups is then sorted and merged into its parts, all within the
 //! cache, and a part gets an array of the right size at once.
 
-use super::entry::{Entry, Extra, Ident, Known, ROOT_BITS, Sort};
+use super::entry::{Entry, Extra, Ident, Indexed, ROOT_BITS, Sort};
 
 /// Records for [`Index::merge`](super::Index::merge), in compact form.
 pub(crate) struct Gathered {
@@ -25,9 +25,9 @@ pub(super) struct Group {
 /// A change that a merge makes.
 pub(crate) enum Merged<'a> {
     /// The index refers to this record from here on.
-    Added(&'a Known),
+    Added(&'a Indexed),
     /// It no longer refers to this one, which it was said to before.
-    Outdated(&'a Known),
+    Outdated(&'a Indexed),
 }
 
 impl Gathered {
@@ -45,7 +45,7 @@ impl Gathered {
 
     // Recovery calls this for each record: without a call, the record stays in registers.
     #[inline(always)]
-    pub(crate) fn add(&mut self, ident: Ident, known: &Known) {
+    pub(crate) fn add(&mut self, ident: Ident, known: &Indexed) {
         let (entry, extra) = Entry::new(Sort::of(ident), known);
         let group = &mut self.groups[(ident.position >> (64 - ROOT_BITS)) as usize];
         group.entries.push(entry);
@@ -61,7 +61,7 @@ impl Gathered {
 }
 
 impl Group {
-    fn known(&self, entry: &Entry, extra: Option<usize>) -> Known {
+    fn known(&self, entry: &Entry, extra: Option<usize>) -> Indexed {
         entry.known(extra.map(|at| &self.extras[at]))
     }
 

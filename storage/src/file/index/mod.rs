@@ -28,7 +28,7 @@ use gridkv_cluster::{Timestamp, Version, WallTime};
 
 pub(crate) use self::dump::Dumped;
 use self::entry::{Entry, Extra, ROOT_BITS, Sort};
-pub(crate) use self::entry::{FILE_COUNT_MAX, Ident, Known, Place};
+pub(crate) use self::entry::{FILE_COUNT_MAX, Ident, Indexed, Place};
 use self::gather::Group;
 pub(crate) use self::gather::{Gathered, Merged};
 use self::part::{ENTRY_COUNT_MAX, Part};
@@ -61,14 +61,14 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, known: &Known) {
+    fn add(&mut self, known: &Indexed) {
         self.key_count += u64::from(!known.is_tombstone);
         self.expiring_key_count += u64::from(known.can_expire());
         self.tombstone_count += u64::from(known.is_tombstone);
         self.payload_bytes += if known.is_tombstone { 0 } else { u64::from(known.payload_bytes) };
     }
 
-    fn subtract(&mut self, known: &Known) {
+    fn subtract(&mut self, known: &Indexed) {
         self.key_count -= u64::from(!known.is_tombstone);
         self.expiring_key_count -= u64::from(known.can_expire());
         self.tombstone_count -= u64::from(known.is_tombstone);
@@ -156,7 +156,7 @@ impl Index {
 
     /// The data of a key.
     #[inline]
-    pub(crate) fn find(&self, ident: Ident) -> Option<Known> {
+    pub(crate) fn find(&self, ident: Ident) -> Option<Indexed> {
         let number = self.trie.leaf(ident.position);
         let part = self.parts.at(number);
         let found = part.search(Sort::of(ident));
@@ -190,7 +190,7 @@ impl Index {
     }
 
     /// Sets the data of a key. Returns the old data.
-    pub(crate) fn put(&mut self, ident: Ident, known: &Known) -> Option<Known> {
+    pub(crate) fn put(&mut self, ident: Ident, known: &Indexed) -> Option<Indexed> {
         let sort = Sort::of(ident);
         let mut number = self.trie.leaf(ident.position);
         let mut found = self.search(number, sort);
@@ -298,7 +298,7 @@ impl Index {
     }
 
     /// Removes a key. Returns its data.
-    pub(crate) fn remove(&mut self, ident: Ident) -> Option<Known> {
+    pub(crate) fn remove(&mut self, ident: Ident) -> Option<Indexed> {
         let number = self.trie.leaf(ident.position);
         let at = self.search(number, Sort::of(ident)).ok()?;
         let part = self.parts.at_mut(number);
@@ -333,7 +333,7 @@ impl Index {
         &self,
         (from, to): (u64, u64),
         budget: usize,
-        visit: &mut dyn FnMut(Ident, Known),
+        visit: &mut dyn FnMut(Ident, Indexed),
     ) -> Option<u64> {
         let mut position = from;
         let mut looked_at = 0;
@@ -358,7 +358,7 @@ impl Index {
     /// A random entry, chosen by `part_choice` and `choice`; `None` when the chosen place is empty.
     /// All entries have the same probability, however positions crowd: each part is chosen equally
     /// often, and one with few entries mostly yields none.
-    pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(Ident, Known)> {
+    pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(Ident, Indexed)> {
         let part = self.parts.at(self.part_at_random(part_choice));
         let at = usize::try_from(choice % part.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
         (at < part.len()).then(|| (part.ident(at), part.known(at)))
@@ -378,8 +378,8 @@ impl Index {
         part_choice: u64,
         choice: u64,
         budget: usize,
-        accept: impl Fn(&Known) -> bool,
-    ) -> Option<(Ident, Known)> {
+        accept: impl Fn(&Indexed) -> bool,
+    ) -> Option<(Ident, Indexed)> {
         let (first, count) = (self.part_at_random(part_choice), self.parts.len());
         let numbers = (first..count).chain(0..first).take(budget);
         let parts: Vec<&Part> = numbers.map(|number| self.parts.at(number)).collect();
@@ -431,7 +431,7 @@ impl Index {
     /// also bounds the time. The memory of removed entries is freed later, by [`Index::free_some`].
     ///
     /// Only parts that may have newer entries are searched, and none if the index has no newer entry.
-    pub(crate) fn clear(&mut self, version: Version) -> Vec<(Ident, Known)> {
+    pub(crate) fn clear(&mut self, version: Version) -> Vec<(Ident, Indexed)> {
         let mut before = std::mem::replace(self, Self::new());
         let mut left = Vec::new();
         if before.timestamp_max >= version.timestamp {

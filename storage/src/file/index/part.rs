@@ -9,7 +9,7 @@ use std::ops::Range;
 use gridkv_cluster::{Timestamp, WallTime};
 
 use super::DEPTH_MAX;
-use super::entry::{Entry, Extra, Ident, Known, Place, ROOT_BITS, Sort};
+use super::entry::{Entry, Extra, Ident, Indexed, Place, ROOT_BITS, Sort};
 use super::gather::Merged;
 use crate::table::heap::allocation_bytes;
 use crate::table::processor::prefetch_line;
@@ -102,7 +102,7 @@ impl Part {
     }
 
     /// The data of all entries, in order.
-    pub(super) fn all_known(&self) -> impl Iterator<Item = Known> {
+    pub(super) fn all_known(&self) -> impl Iterator<Item = Indexed> {
         (0..self.len()).map(|at| self.known(at))
     }
 
@@ -221,7 +221,7 @@ impl Part {
 
     /// The data of the entry at a place.
     #[inline]
-    pub(super) fn known(&self, at: usize) -> Known {
+    pub(super) fn known(&self, at: usize) -> Indexed {
         let entry = &self.entries[at];
         if !entry.has_extra() {
             return entry.known(None);
@@ -235,7 +235,7 @@ impl Part {
         self.entries[at].set_place(place);
     }
 
-    pub(super) fn overwrite(&mut self, at: usize, known: &Known) {
+    pub(super) fn overwrite(&mut self, at: usize, known: &Indexed) {
         let sort = self.entries[at].sort();
         self.remove_extra(at);
         let (entry, extra) = Entry::new(sort, known);
@@ -257,7 +257,7 @@ impl Part {
     }
 
     /// Inserts an entry at the place where its search ended.
-    pub(super) fn insert(&mut self, at: usize, sort: Sort, known: &Known) {
+    pub(super) fn insert(&mut self, at: usize, sort: Sort, known: &Indexed) {
         if self.entries.len() == self.entries.capacity() {
             let count = self.array_bytes_next() / size_of::<Entry>();
             self.entries.reserve_exact(count - self.entries.len());
@@ -314,7 +314,7 @@ impl Part {
         self.entries.drain(from..to);
     }
 
-    fn take_in(&mut self, known: &Known, extra: Option<Extra>) {
+    fn take_in(&mut self, known: &Indexed, extra: Option<Extra>) {
         self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
         if known.can_expire() {
             self.expiry_next = self.expiry_next.min(known.expires_at.unwrap_or(WallTime::MAX));

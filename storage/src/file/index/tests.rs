@@ -8,9 +8,9 @@ use super::*;
 use crate::disk::FileId;
 use crate::file::format::GRANULE_BYTES;
 
-fn known(rng: &mut Rng) -> Known {
+fn known(rng: &mut Rng) -> Indexed {
     let is_odd = rng.u8(..8) == 0;
-    Known {
+    Indexed {
         place: Place {
             file: FileId(rng.u32(..FILE_COUNT_MAX)),
             offset: rng.u32(..1 << 23) * GRANULE_BYTES as u32,
@@ -52,9 +52,9 @@ fn ident(rng: &mut Rng, crowd: Crowd) -> Ident {
     Ident { position, fingerprint }
 }
 
-fn plain(rng: &mut Rng) -> Known {
-    let known = Known { expires_at: None, is_tombstone: false, payload_bytes: 116, ..known(rng) };
-    Known { version: Version::ZERO, ..known }
+fn plain(rng: &mut Rng) -> Indexed {
+    let known = Indexed { expires_at: None, is_tombstone: false, payload_bytes: 116, ..known(rng) };
+    Indexed { version: Version::ZERO, ..known }
 }
 
 /// `count` entries at positions that share their first 14 bits, or none.
@@ -109,7 +109,7 @@ fn dump(index: &Index) -> Vec<u8> {
     bytes
 }
 
-fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Known>, budget: usize) {
+fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Indexed>, budget: usize) {
     index.assert_invariants();
     let mut totals = Totals::default();
     model.values().for_each(|known| totals.add(known));
@@ -270,7 +270,7 @@ fn all_entries_are_as_likely_to_be_drawn_wherever_they_crowd() {
 fn a_search_for_an_entry_goes_round_and_gives_up_at_its_bound() {
     let mut index = filled(3_000, Crowd::HashTag);
     let one = Ident { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
-    let known = Known { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
+    let known = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
     index.put(one, &known);
     let mut rng = Rng::with_seed(2);
     for _ in 0..100 {
@@ -278,7 +278,7 @@ fn a_search_for_an_entry_goes_round_and_gives_up_at_its_bound() {
         let found = index.entry_from(part, choice, 5_000, |known| known.is_tombstone);
         assert_eq!(found, Some((one, known)));
         let looked_at = Cell::new(0);
-        let refuse = |_: &Known| {
+        let refuse = |_: &Indexed| {
             looked_at.set(looked_at.get() + 1);
             false
         };
@@ -384,7 +384,7 @@ fn what_is_due_is_found_once_with_a_bounded_number_of_looks() {
     let now = WallTime::from_millis(500);
     // A value that was freed does not expire again.
     let is_due =
-        |known: &&Known| !known.is_tombstone && known.expires_at.is_some_and(|at| at <= now);
+        |known: &&Indexed| !known.is_tombstone && known.expires_at.is_some_and(|at| at <= now);
     let due = model.values().filter(is_due).count();
     let mut found = 0;
     for _ in 0..2_000 {
@@ -409,7 +409,7 @@ fn an_entry_moves_only_from_where_it_is() {
     let to = Place { file: FileId(3), offset: 16 };
     assert!(!index.relocate(ident, to, known.place));
     assert!(index.relocate(ident, known.place, to));
-    assert_eq!(index.find(ident), Some(Known { place: to, ..known }));
+    assert_eq!(index.find(ident), Some(Indexed { place: to, ..known }));
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn a_key_costs_less_than_32_bytes() {
 fn many_records_go_in_at_once() {
     for crowd in [Crowd::None, Crowd::HashTag, Crowd::Neighbours, Crowd::Mixed] {
         let mut rng = Rng::with_seed(8);
-        let (mut index, mut model) = (Index::new(), BTreeMap::<Ident, Known>::new());
+        let (mut index, mut model) = (Index::new(), BTreeMap::<Ident, Indexed>::new());
         let mut live = Vec::new();
         let mut gathered = Gathered::with_room(100);
         for _ in 0..40 {
@@ -467,9 +467,9 @@ fn many_records_go_in_at_once() {
         let mut all = Vec::new();
         index.walk((0, u64::MAX), usize::MAX, &mut |ident, known| all.push((ident, known)));
         assert!(all.into_iter().eq(model.clone()));
-        let places = |known: &Known| (known.place, known.version);
+        let places = |known: &Indexed| (known.place, known.version);
         live.sort_unstable_by_key(places);
-        let mut expected: Vec<Known> = model.into_values().collect();
+        let mut expected: Vec<Indexed> = model.into_values().collect();
         expected.sort_unstable_by_key(places);
         assert_eq!(live, expected);
     }

@@ -1,6 +1,6 @@
 //! One read for several records that lie close to each other.
 
-use super::super::index::{Ident, Known};
+use super::super::index::{Ident, Indexed};
 use crate::disk::{BLOCK_BYTES, FileId};
 
 /// Most bytes of a read for several records.
@@ -16,7 +16,7 @@ pub(super) struct Part {
     /// Its index in the stretch.
     pub(super) item: u32,
     pub(super) ident: Ident,
-    pub(super) known: Known,
+    pub(super) known: Indexed,
     /// Bytes that are needed of it.
     pub(super) bytes: usize,
     pub(super) needs_value: bool,
@@ -88,7 +88,7 @@ mod tests {
         Part {
             item: 0,
             ident: Ident { position: 0, fingerprint: 0 },
-            known: Known {
+            known: Indexed {
                 place: Place { file: FileId(file), offset },
                 version: Version::ZERO,
                 expires_at: None,
