@@ -75,7 +75,7 @@ impl Followed {
 }
 
 /// One item that a follower reads.
-pub(crate) enum Found<'a> {
+pub(crate) enum FollowedItem<'a> {
     /// A key has a new value, or was deleted.
     Changed(Mutation<'a>),
     /// All keys of this shard are gone.
@@ -283,22 +283,22 @@ impl Changes {
     /// The next change, if there is one already.
     pub fn try_next(&mut self) -> Option<Change> {
         self.find(|found| match found {
-            Found::Changed(Mutation { key, value, version, expires_at }) => {
+            FollowedItem::Changed(Mutation { key, value, version, expires_at }) => {
                 let key = key.to_vec();
                 match value.map(<[u8]>::to_vec) {
                     Some(value) => Change::Set { key, value, version, expires_at },
                     None => Change::Deleted { key, version },
                 }
             }
-            Found::Cleared(shard) => Change::Cleared { shard },
-            Found::Lagged(shard) => Change::Lagged { shard },
+            FollowedItem::Cleared(shard) => Change::Cleared { shard },
+            FollowedItem::Lagged(shard) => Change::Lagged { shard },
         })
     }
 
     /// Like [`Changes::try_next`], without copying: `see` takes what it needs.
-    pub(crate) fn find<T>(&mut self, see: impl FnOnce(Found<'_>) -> T) -> Option<T> {
+    pub(crate) fn find<T>(&mut self, see: impl FnOnce(FollowedItem<'_>) -> T) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
-            return Some(see(Found::Lagged(shard)));
+            return Some(see(FollowedItem::Lagged(shard)));
         }
         let followed = self.node.followed.as_ref().expect("it is followed");
         let shard_count = self.next.len();
@@ -315,10 +315,10 @@ impl Changes {
                     Seen::Changed(_) | Seen::Cleared(_) => at.next(),
                 };
                 match seen {
-                    Seen::Overrun { .. } => return Some(see(Found::Lagged(index))),
-                    Seen::Cleared(_) => return Some(see(Found::Cleared(index))),
+                    Seen::Overrun { .. } => return Some(see(FollowedItem::Lagged(index))),
+                    Seen::Cleared(_) => return Some(see(FollowedItem::Cleared(index))),
                     Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
-                        return Some(see(Found::Changed(it)));
+                        return Some(see(FollowedItem::Changed(it)));
                     }
                     _ => {}
                 }

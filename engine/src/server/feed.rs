@@ -25,7 +25,7 @@ use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::session::{Phase, Session};
-use crate::changes::{Changes, Found};
+use crate::changes::{Changes, FollowedItem};
 use crate::runtime::CoreState;
 
 /// Prefixes of the channels for events of a key, and for keys of an event.
@@ -334,12 +334,12 @@ impl Server {
                 break;
             }
             let found = changes.find(|found| match found {
-                Found::Changed(it) => {
+                FollowedItem::Changed(it) => {
                     Ok(Some(Event::new(it.key, if it.value.is_some() { "set" } else { "del" })))
                 }
                 // Redis sends no message for it either.
-                Found::Cleared(_) => Ok(None),
-                Found::Lagged(_) => Err(()),
+                FollowedItem::Cleared(_) => Ok(None),
+                FollowedItem::Lagged(_) => Err(()),
             });
             let event = match found {
                 None => break,

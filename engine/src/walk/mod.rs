@@ -28,7 +28,7 @@ use crate::runtime::mailbox::Message;
 pub(crate) const STEP_SLOTS: usize = 256;
 
 /// Keys, and the position from which to go on.
-type Found<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
+type TokenStep<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
 
 /// What is left of a walk.
 #[derive(Clone, Debug, Default)]
@@ -99,7 +99,7 @@ pub struct Keys {
     handle: Handle,
     found: VecDeque<Vec<u8>>,
     rest: Option<Rest>,
-    step: Option<Pin<Box<dyn Future<Output = Found<Rest>> + Send>>>,
+    step: Option<Pin<Box<dyn Future<Output = TokenStep<Rest>> + Send>>>,
 }
 
 impl std::fmt::Debug for Keys {
@@ -214,7 +214,7 @@ impl Iterator for BlockingKeys {
 }
 
 /// A step in the order of keys, or of tokens if the store does not keep that order.
-async fn step_over(handle: Handle, rest: Rest) -> Found<Rest> {
+async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
     let Rest { keys: range, token } = rest;
     if token.is_none()
         && let Some((keys, next)) = ordered::step(&handle, &range).await?
@@ -226,7 +226,7 @@ async fn step_over(handle: Handle, rest: Rest) -> Found<Rest> {
     Ok((keys, next.map(|token| Rest { keys: range, token: Some(token) })))
 }
 
-async fn step(handle: &Handle, from: Token, range: KeyRange) -> Found {
+async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
     if !handle.is_replicated() {
         return step_own(handle, from, STEP_SLOTS, move |key| range.contains(key)).await;
     }
@@ -252,7 +252,7 @@ pub(crate) async fn step_own(
     from: Token,
     budget: usize,
     is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
-) -> Found {
+) -> TokenStep {
     let work = move |shards: &mut Shards| walk::by_token(shards, from, budget, &is_wanted);
     let found = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.wait_for(found).await.map_err(|_| Error::Interrupted)?

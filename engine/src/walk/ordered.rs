@@ -16,10 +16,10 @@ use crate::handle::Handle;
 const STEP_KEYS: usize = 256;
 
 /// Keys in order, and the one from which to go on.
-type Found = (Vec<Vec<u8>>, Option<Vec<u8>>);
+type OrderedStep = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 /// The next keys of a range; `None` when a store does not keep their order.
-pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<Found>, Error> {
+pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
     if handle.is_replicated() {
         return replicated::step_range(handle, range, STEP_KEYS).await;
     }
@@ -31,7 +31,7 @@ pub(crate) async fn step_own(
     handle: &Handle,
     range: &KeyRange,
     budget: usize,
-) -> Result<Option<Found>, Error> {
+) -> Result<Option<OrderedStep>, Error> {
     let layout = handle.node().layout;
     let mut answers = Vec::with_capacity(layout.shard_count.into());
     for shard in 0..layout.shard_count {

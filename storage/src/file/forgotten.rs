@@ -20,7 +20,7 @@ use super::format::{Entry, Kind, SegmentId, read_contents, u32_at, u64_at};
 use super::log::{Append, Priority, Refusal};
 use super::recover::contents_stretch;
 use super::scan::scan;
-use super::survey::{Found, read};
+use super::survey::{SurveyedSegment, read};
 use crate::disk::Disk;
 
 /// Length of the part of a record's key that names the stretch and the offset.
@@ -137,10 +137,10 @@ impl<D: Disk> FileStorage<D> {
     /// Reads what sealed segments have ended, before any record is judged.
     pub(super) fn find_endings<'f>(
         &mut self,
-        found: impl Iterator<Item = &'f Found>,
+        found: impl Iterator<Item = &'f SurveyedSegment>,
     ) -> Result<(), OpenFailure> {
         let has_endings =
-            |it: &&Found| it.trailer.as_ref().is_some_and(|it| it.forgotten_count > 0);
+            |it: &&SurveyedSegment| it.trailer.as_ref().is_some_and(|it| it.forgotten_count > 0);
         for found in found.filter(has_endings) {
             let (file, offset, len) = contents_stretch(found);
             let bytes = read(&mut self.log.disk, file, offset, len)?;

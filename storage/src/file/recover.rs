@@ -38,7 +38,7 @@ use super::log::{FoundLog, Log, State};
 use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
 use super::scrub::Scrub;
-use super::survey::{Found, Survey, header_damage, read, survey};
+use super::survey::{Survey, SurveyedSegment, header_damage, read, survey};
 use super::walks::Walks;
 use super::{Counters, FileStorage, Setup};
 use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
@@ -273,7 +273,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    fn run(mut self, found: Vec<Found>) -> Result<Recovered, OpenFailure> {
+    fn run(mut self, found: Vec<SurveyedSegment>) -> Result<Recovered, OpenFailure> {
         self.recovered.segment_count = found.len();
         self.ends = found.iter().filter_map(|it| Some((it.id, it.before?))).collect();
         let mut scans = self.scan_unsealed(&found)?;
@@ -316,7 +316,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Scans the segments that are not sealed, and makes their records durable.
-    fn scan_unsealed(&mut self, found: &[Found]) -> Result<BTreeMap<SegmentId, Scan>, OpenFailure> {
+    fn scan_unsealed(
+        &mut self,
+        found: &[SurveyedSegment],
+    ) -> Result<BTreeMap<SegmentId, Scan>, OpenFailure> {
         let mut scans = BTreeMap::new();
         for found in found.iter().filter(|found| found.trailer.is_none()) {
             scans.insert(found.id, self.scan_whole(found)?);
@@ -324,7 +327,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(scans)
     }
 
-    fn scan_whole(&mut self, found: &Found) -> Result<Scan, OpenFailure> {
+    fn scan_whole(&mut self, found: &SurveyedSegment) -> Result<Scan, OpenFailure> {
         let bytes = read(&mut self.store.log.disk, found.file, 0, found.bytes)?;
         let scanned = scan(found.id, &bytes, &self.store.token_key);
         if scanned.end > DATA_START {
@@ -338,7 +341,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// synced: from here on commits say that their segment is sealed.
     fn scan_half_sealed(
         &mut self,
-        found: &[Found],
+        found: &[SurveyedSegment],
         scans: &mut BTreeMap<SegmentId, Scan>,
     ) -> Result<(), OpenFailure> {
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
@@ -372,7 +375,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Takes in a sealed segment, of which only the contents were read. If they are damaged, it is scanned.
-    fn take_sealed(&mut self, found: &Found, contents: Option<&[u8]>) -> Result<(), OpenFailure> {
+    fn take_sealed(
+        &mut self,
+        found: &SurveyedSegment,
+        contents: Option<&[u8]>,
+    ) -> Result<(), OpenFailure> {
         let trailer = found.trailer.as_ref().expect("it is sealed");
         self.store.log.version_max = self.store.log.version_max.max(trailer.version_max);
         self.store.log.file_mut(found.file).data_end = trailer.data_end;
@@ -401,7 +408,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// that has joined a cluster names the key from before, and early snapshots have that key, too.
     fn are_tokens_present(
         &mut self,
-        found: &Found,
+        found: &SurveyedSegment,
         entries: &[Entry],
     ) -> Result<bool, OpenFailure> {
         let Some(last) = entries.iter().rfind(|entry| entry.kind.has_key()) else {
@@ -417,7 +424,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Scans a sealed segment whose contents are damaged, or have tokens from another key.
-    fn scan_sealed(&mut self, found: &Found) -> Result<Vec<Entry>, OpenFailure> {
+    fn scan_sealed(&mut self, found: &SurveyedSegment) -> Result<Vec<Entry>, OpenFailure> {
         let trailer = found.trailer.as_ref().expect("it is sealed");
         let len = (trailer.data_end as usize).clamp(DATA_START, found.bytes);
         let len = len.next_multiple_of(BLOCK_BYTES);
@@ -429,7 +436,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(scanned.entries.into_iter().map(|(_, entry)| entry).collect())
     }
 
-    fn damage(&mut self, found: &Found, offset: usize, bytes: usize, what: &'static str) {
+    fn damage(&mut self, found: &SurveyedSegment, offset: usize, bytes: usize, what: &'static str) {
         let file = self.store.log.disk.name(found.file);
         tracing::error!(
             directory = %self.store.directory,
@@ -449,7 +456,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// without any commit.
     fn judge_scanned(
         &mut self,
-        found: &[Found],
+        found: &[SurveyedSegment],
         mut scans: BTreeMap<SegmentId, Scan>,
         claims: &BTreeMap<SegmentId, u32>,
     ) -> BTreeMap<SegmentId, Option<Vec<Entry>>> {
@@ -466,7 +473,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     fn take_scanned(
         &mut self,
-        found: &Found,
+        found: &SurveyedSegment,
         scan: Scan,
         claims: &BTreeMap<SegmentId, u32>,
         is_cut: &mut bool,
@@ -489,7 +496,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Takes in the records of a segment.
-    fn gather(&mut self, found: &Found, entries: impl Iterator<Item = Entry>) {
+    fn gather(&mut self, found: &SurveyedSegment, entries: impl Iterator<Item = Entry>) {
         let mut count = 0;
         for entry in entries {
             count += 1;
@@ -527,7 +534,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Distinguishes a torn tail from damage. Returns the entries that count.
     fn judge(
         &mut self,
-        found: &Found,
+        found: &SurveyedSegment,
         scan: Scan,
         claims: &BTreeMap<SegmentId, u32>,
         is_cut: &mut bool,
@@ -677,7 +684,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 }
 
 /// The place of a sealed segment's contents.
-pub(super) fn contents_stretch(found: &Found) -> Stretch {
+pub(super) fn contents_stretch(found: &SurveyedSegment) -> Stretch {
     let trailer = found.trailer.as_ref().expect("it is sealed");
     let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);
     (found.file, (found.bytes - len) as u64, len)

@@ -12,7 +12,7 @@ use super::recover::{Damage, ONE_HEADER};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
 
 /// A segment found in a file.
-pub(super) struct Found {
+pub(super) struct SurveyedSegment {
     pub(super) file: FileId,
     pub(super) id: SegmentId,
     /// Size of the file, in bytes.
@@ -30,7 +30,7 @@ pub(super) struct Found {
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) files: Vec<Option<File>>,
-    pub(super) found: Vec<Found>,
+    pub(super) found: Vec<SurveyedSegment>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) promised: Version,
@@ -152,7 +152,7 @@ impl Survey {
         let Some(id) = header.segment else { return Ok(()) };
         self.files[file.0 as usize] = Some(File::new(State::Sealed, id, size));
         let tail = read(disk, file, bytes - BLOCK_BYTES as u64, BLOCK_BYTES)?;
-        self.found.push(Found {
+        self.found.push(SurveyedSegment {
             file,
             id,
             bytes: size as usize,

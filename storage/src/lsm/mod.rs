@@ -55,7 +55,7 @@ use self::fresh::Fresh;
 use self::loads::Loads;
 use self::names::Listings;
 use self::record::{RecordMeta, State, Stored, expiry_key, tree_key};
-use self::scan::Found;
+use self::scan::ScannedRecord;
 use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
 use crate::backend::{
     DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Options, ReadError,
@@ -114,7 +114,7 @@ pub(crate) struct LsmStorage {
     /// Random draws whose blocks are being read, or were just read.
     draws: VecDeque<Draw>,
     /// The record that was drawn last.
-    drawn: Option<Found>,
+    drawn: Option<ScannedRecord>,
     rng: Rng,
     now: WallTime,
     counters: Counters,

@@ -21,14 +21,14 @@ const STOP: u64 = 1 << 11;
 const LAST_EXPIRY: [u8; 8] = [0xff; 8];
 
 /// A record that a walk has found.
-pub(super) struct Found {
+pub(super) struct ScannedRecord {
     pub(super) token: Token,
     /// The key, or its beginning.
     key: Box<[u8]>,
     pub(super) stored: Stored,
 }
 
-impl Found {
+impl ScannedRecord {
     pub(super) fn key(&self) -> &[u8] {
         self.stored.key(&self.key)
     }
@@ -44,7 +44,7 @@ impl LsmStorage {
         &self,
         span: (Token, Token),
         budget: usize,
-    ) -> fjall::Result<(Vec<Found>, Option<Token>)> {
+    ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (mut found, next) = self.scan_raw(span, budget)?;
         found.retain(|it| it.known().version > self.state.cleared);
         Ok((found, next))
@@ -55,7 +55,7 @@ impl LsmStorage {
         &self,
         (first, last): (Token, Token),
         budget: usize,
-    ) -> fjall::Result<(Vec<Found>, Option<Token>)> {
+    ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (first, last) = (first.max(self.range.first()), last.min(self.range.last()));
         if first > last {
             return Ok((Vec::new(), None));
@@ -86,12 +86,13 @@ impl LsmStorage {
             for entry in entries {
                 looked_at += 1;
                 if let Some(stored) = entry.stored.clone() {
-                    found.push(Found { token, key: entry.key.clone(), stored });
+                    found.push(ScannedRecord { token, key: entry.key.clone(), stored });
                 }
             }
             // Keys with one token are few.
             found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
-            let apart = found[begin..].iter().map(Found::known).filter(RecordMeta::is_apart);
+            let apart =
+                found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_apart);
             value_bytes += apart.filter_map(|known| known.value_len).sum::<usize>();
         }
     }
@@ -101,7 +102,7 @@ impl LsmStorage {
         &mut self,
         from: Token,
         budget: usize,
-    ) -> Step<(Vec<Found>, Option<Token>)> {
+    ) -> Step<(Vec<ScannedRecord>, Option<Token>)> {
         let budget = budget.clamp(1, STEP_COUNT_MAX);
         let from = from.max(self.range.first());
         if !self.loads.has_blocks(from) {
@@ -133,7 +134,7 @@ impl LsmStorage {
     }
 
     /// Keys among `found` whose values have to be read.
-    pub(super) fn without_values(found: &[Found]) -> Vec<Name> {
+    pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<Name> {
         let lacks = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
         lacks.map(|it| (it.token, it.key().into())).collect()
     }
@@ -143,7 +144,7 @@ impl LsmStorage {
         &self,
         budget: usize,
         now: WallTime,
-    ) -> fjall::Result<(Vec<Found>, Vec<u8>)> {
+    ) -> fjall::Result<(Vec<ScannedRecord>, Vec<u8>)> {
         let mut found = Vec::new();
         for guard in self.trees.expiries.range(&self.expiries_from[..]..) {
             let (key, outline) = guard.into_inner()?;
@@ -162,16 +163,16 @@ impl LsmStorage {
     }
 }
 
-fn read(tree_key: &[u8], record: Slice) -> fjall::Result<Found> {
+fn read(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
     let (token, key) = split_tree_key(tree_key).ok_or_else(damaged)?;
     let stored = Stored::read(record, key).map_err(|_| damaged())?;
-    Ok(Found { token, key: key.into(), stored })
+    Ok(ScannedRecord { token, key: key.into(), stored })
 }
 
 /// The records of the tree in a range of tokens.
 struct InTree {
     records: fjall::Iter,
-    next: Option<Found>,
+    next: Option<ScannedRecord>,
 }
 
 impl InTree {
@@ -184,7 +185,7 @@ impl InTree {
         Self { records, next: None }
     }
 
-    fn fill(&mut self) -> fjall::Result<Option<&Found>> {
+    fn fill(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
         if self.next.is_none()
             && let Some(guard) = self.records.next()
         {
@@ -200,7 +201,7 @@ impl InTree {
     }
 
     /// The next record, if it has this token.
-    fn take(&mut self, token: Token) -> fjall::Result<Option<Found>> {
+    fn take(&mut self, token: Token) -> fjall::Result<Option<ScannedRecord>> {
         self.fill()?;
         Ok(self.next.take_if(|found| found.token == token))
     }

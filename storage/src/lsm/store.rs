@@ -7,7 +7,7 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 use super::fresh::Entry as Fresh;
 use super::loads::Name;
 use super::record::{RecordMeta, State, Stored, Totals};
-use super::scan::Found;
+use super::scan::ScannedRecord;
 use super::threads::{Job, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep, record};
 use crate::backend::{
@@ -569,7 +569,11 @@ impl LsmStorage {
     }
 
     /// A step of a walk that cannot wait. After an error the store counts as damaged, since the walk was not whole.
-    fn scan_or_note(&self, span: (Token, Token), budget: usize) -> (Vec<Found>, Option<Token>) {
+    fn scan_or_note(
+        &self,
+        span: (Token, Token),
+        budget: usize,
+    ) -> (Vec<ScannedRecord>, Option<Token>) {
         self.scan(span, budget).unwrap_or_else(|error| {
             self.note_damage(&error);
             (Vec::new(), None)
@@ -594,7 +598,7 @@ fn lookup(entry: &Fresh, now: WallTime) -> Lookup<'_> {
     }
 }
 
-fn entry(found: &Found) -> Entry<'_> {
+fn entry(found: &ScannedRecord) -> Entry<'_> {
     let RecordMeta { version, expires_at, .. } = found.known();
     Entry { token: found.token, key: found.key(), version, expires_at }
 }

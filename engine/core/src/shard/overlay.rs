@@ -14,7 +14,7 @@ use crate::error::Error;
 
 /// A key with its record, whichever shard owns it.
 #[derive(Clone)]
-pub struct Found {
+pub struct KeyRecord {
     /// The key.
     pub key: Vec<u8>,
     /// The key's token.
@@ -56,8 +56,8 @@ struct Write {
 
 impl WriteSet {
     /// A block that has read these records.
-    pub(crate) fn of(found: impl IntoIterator<Item = Found>) -> Self {
-        let read = |Found { key, token, record }| {
+    pub(crate) fn of(found: impl IntoIterator<Item = KeyRecord>) -> Self {
+        let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
             let value = record.map(|record| record.value);

@@ -23,7 +23,7 @@ use crate::commands::scope::{PART_TIME, TransactionScope};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
-use crate::shard::overlay::{Found, WriteSet};
+use crate::shard::overlay::{KeyRecord, WriteSet};
 use crate::shard::{Key, Shard, Versioned};
 use crate::shards::Shards;
 
@@ -68,7 +68,7 @@ pub(crate) struct Stop {
 }
 
 struct WantedKey {
-    found: Found,
+    found: KeyRecord,
     needs_value: bool,
     is_copied: bool,
 }
@@ -110,7 +110,7 @@ impl Execution {
             stops.push(Stop::new(shards.core_of(Token::MIN), 0..0));
         }
         let wanted = keys.into_iter().map(|(token, key, is_blind)| WantedKey {
-            found: Found { key: key.to_vec(), token, record: None },
+            found: KeyRecord { key: key.to_vec(), token, record: None },
             needs_value: !is_blind,
             is_copied: false,
         });

@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply, encode_command};
 use crate::shard::Shard;
-use crate::shard::overlay::{Found, WriteSet, Written};
+use crate::shard::overlay::{KeyRecord, WriteSet, Written};
 
 /// The words of a request, starting with its name.
 pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
@@ -230,7 +230,7 @@ impl Transaction {
     pub fn run_on_copies(
         &self,
         shard: &mut Shard,
-        copies: Vec<Found>,
+        copies: Vec<KeyRecord>,
     ) -> Result<(Vec<u8>, Vec<Written>), Error> {
         let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
         shard.with_block(&mut overlay, |shard| {

@@ -26,7 +26,7 @@ use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{integer, is_word};
 use gridkv_core::resp::{Reply, Value, parse_reply};
-use gridkv_core::shard::overlay::{Found, Written};
+use gridkv_core::shard::overlay::{KeyRecord, Written};
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome};
 use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
@@ -148,7 +148,7 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
         let mut keys = BTreeSet::new();
         for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
             let record = call.handle.get_versioned(key).await?;
-            found.push(Found { token: call.handle.token_of(key), key: key.to_vec(), record });
+            found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
         }
         let token = found.first().map_or(Token::MIN, |found| found.token);
         let mut transaction = Transaction::of(command, &words);
