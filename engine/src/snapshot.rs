@@ -113,7 +113,7 @@ pub enum SnapshotError {
 pub(crate) struct Snapshots {
     /// Weak, as a handle may outlive its engine, and must not keep the directory locked.
     data: Weak<Data>,
-    state: Mutex<State>,
+    state: Mutex<SnapshotState>,
 }
 
 /// Figures about the snapshots of this run.
@@ -132,7 +132,7 @@ pub(crate) struct SnapshotFigures {
     pub(crate) record_count: u64,
 }
 
-struct State {
+struct SnapshotState {
     figures: SnapshotFigures,
     /// The name of the last snapshot that has ended, with its directory or the reason for its
     /// failure.
@@ -164,7 +164,7 @@ impl Snapshots {
             count: 0,
             record_count: 0,
         };
-        let state = Mutex::new(State { figures, last: None, thread: None, due_at });
+        let state = Mutex::new(SnapshotState { figures, last: None, thread: None, due_at });
         Self { data: data.map_or_else(Weak::new, Arc::downgrade), state }
     }
 
@@ -212,7 +212,7 @@ impl Snapshots {
     }
 
     /// The state is consistent after each step, so a panic elsewhere does no harm.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -54,10 +54,10 @@ const TO_INITIATOR: &str = "gridkv 1 handshake, frames from the responder";
 
 /// One end of a handshake.
 pub struct Handshake {
-    state: State,
+    state: HandshakeState,
 }
 
-enum State {
+enum HandshakeState {
     /// The responder waits for the initiator's introduction.
     AwaitInitiator {
         hello: Hello,
@@ -125,10 +125,10 @@ impl fmt::Debug for Keys {
 impl fmt::Debug for Handshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            State::AwaitInitiator { .. } => "Handshake(await initiator)",
-            State::AwaitResponder { .. } => "Handshake(await responder)",
-            State::AwaitProof { .. } => "Handshake(await proof)",
-            State::Over => "Handshake(over)",
+            HandshakeState::AwaitInitiator { .. } => "Handshake(await initiator)",
+            HandshakeState::AwaitResponder { .. } => "Handshake(await responder)",
+            HandshakeState::AwaitProof { .. } => "Handshake(await proof)",
+            HandshakeState::Over => "Handshake(over)",
         })
     }
 }
@@ -143,8 +143,12 @@ impl Handshake {
     #[must_use]
     pub fn initiate(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> (Self, Vec<u8>) {
         let (secret, introduction) = introduce(local, Kind::Initiator, hello, &random, target);
-        let state =
-            State::AwaitResponder { hello, target, secret, introduction: introduction.clone() };
+        let state = HandshakeState::AwaitResponder {
+            hello,
+            target,
+            secret,
+            introduction: introduction.clone(),
+        };
         (Self { state }, introduction)
     }
 
@@ -157,7 +161,7 @@ impl Handshake {
     #[must_use]
     pub fn respond(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> Self {
         assert!(is_cluster_name(&local.cluster));
-        Self { state: State::AwaitInitiator { hello, random, target } }
+        Self { state: HandshakeState::AwaitInitiator { hello, random, target } }
     }
 
     /// The initiator's description of itself, checked but not proved yet. It is useful when the
@@ -165,7 +169,7 @@ impl Handshake {
     #[must_use]
     pub const fn claimed(&self) -> Option<&Hello> {
         match &self.state {
-            State::AwaitProof { peer, .. } => Some(&peer.hello),
+            HandshakeState::AwaitProof { peer, .. } => Some(&peer.hello),
             _ => None,
         }
     }
@@ -174,7 +178,7 @@ impl Handshake {
     #[must_use]
     pub fn claimed_id(&self) -> Option<MemberId> {
         match &self.state {
-            State::AwaitProof { peer, .. } => Some(peer.key.id()),
+            HandshakeState::AwaitProof { peer, .. } => Some(peer.key.id()),
             _ => None,
         }
     }
@@ -185,23 +189,23 @@ impl Handshake {
     ///
     /// [`Refusal`]: the handshake is over. Send the reason to the other end ([`Refusal::encode`]) and close.
     pub fn on_message(&mut self, local: &Local, bytes: &[u8]) -> Result<Step, Refusal> {
-        let state = mem::replace(&mut self.state, State::Over);
+        let state = mem::replace(&mut self.state, HandshakeState::Over);
         if let Some(reason) = Refusal::decode(bytes) {
             return Err(Refusal::ByPeer(reason));
         }
         match state {
-            State::AwaitInitiator { hello, random, target } => {
+            HandshakeState::AwaitInitiator { hello, random, target } => {
                 let (step, state) = answer(local, hello, &random, target, bytes)?;
                 self.state = state;
                 Ok(step)
             }
-            State::AwaitResponder { hello, target, secret, introduction } => {
+            HandshakeState::AwaitResponder { hello, target, secret, introduction } => {
                 prove(local, &hello, target, &secret, &introduction, bytes)
             }
-            State::AwaitProof { secret, transcript, peer } => {
+            HandshakeState::AwaitProof { secret, transcript, peer } => {
                 finish(local, &secret, &transcript, &peer, bytes)
             }
-            State::Over => Err(Refusal::Malformed),
+            HandshakeState::Over => Err(Refusal::Malformed),
         }
     }
 }
@@ -213,7 +217,7 @@ fn answer(
     random: &[u8; 32],
     target: u16,
     bytes: &[u8],
-) -> Result<(Step, State), Refusal> {
+) -> Result<(Step, HandshakeState), Refusal> {
     let (peer, rest) = Introduction::decode(Kind::Initiator, bytes)?;
     if !rest.is_empty() {
         return Err(Refusal::Malformed);
@@ -224,7 +228,7 @@ fn answer(
     if local.security.is_signing() {
         message.extend(sign(&local.identity, SIGNED_BY_RESPONDER, &transcript));
     }
-    Ok((Step::Send(message), State::AwaitProof { secret, transcript, peer }))
+    Ok((Step::Send(message), HandshakeState::AwaitProof { secret, transcript, peer }))
 }
 
 /// The initiator's answer to the responder's introduction.

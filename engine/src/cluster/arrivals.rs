@@ -22,7 +22,7 @@ use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::{First, read_preamble};
 
 use super::control::{Control, ControlContext, LISTENER, TURN_COUNT_MAX};
-use super::link::{Link, State};
+use super::link::{Link, LinkState};
 use super::links::{Links, close, random};
 use super::peers::rules;
 use crate::runtime::mailbox::Message;
@@ -204,7 +204,7 @@ impl Links {
         let connection = ring.adopt(socket);
         let handshake = Handshake::respond(&self.local, self.hello, random(), target);
         let until = now + self.carrier.connect_timeout;
-        let state = State::Shaking(connection, Box::new(handshake), until);
+        let state = LinkState::Shaking(connection, Box::new(handshake), until);
         let mut link = Link::accepted(address, target, state);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.accept()));

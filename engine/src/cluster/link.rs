@@ -55,7 +55,7 @@ impl From<Place> for Target {
     }
 }
 
-pub(super) enum State {
+pub(super) enum LinkState {
     /// To be dialled at this time.
     Waiting(Instant),
     Connecting(Arc<OwnedFd>, Instant),
@@ -70,7 +70,7 @@ pub(super) struct Link {
     pub(super) shard: u16,
     /// The address of the other end, for the log.
     pub(super) address: SocketAddr,
-    pub(super) state: State,
+    pub(super) state: LinkState,
     pub(super) reader: FrameReader,
     pub(super) writer: FrameWriter,
     /// Messages that wait to be sent.
@@ -99,14 +99,14 @@ pub(super) struct Link {
 
 impl Link {
     pub(super) fn dialled(target: Target, now: Instant) -> Self {
-        Self::new(Some(target), target.address, target.shard, State::Waiting(now))
+        Self::new(Some(target), target.address, target.shard, LinkState::Waiting(now))
     }
 
-    pub(super) fn accepted(address: SocketAddr, shard: u16, state: State) -> Self {
+    pub(super) fn accepted(address: SocketAddr, shard: u16, state: LinkState) -> Self {
         Self::new(None, address, shard, state)
     }
 
-    fn new(target: Option<Target>, address: SocketAddr, shard: u16, state: State) -> Self {
+    fn new(target: Option<Target>, address: SocketAddr, shard: u16, state: LinkState) -> Self {
         Self {
             target,
             shard,
@@ -131,13 +131,13 @@ impl Link {
 
     pub(super) fn connection(&self) -> Option<ConnectionId> {
         match self.state {
-            State::Shaking(connection, ..) | State::Open(connection) => Some(connection),
-            State::Waiting(_) | State::Connecting(..) => None,
+            LinkState::Shaking(connection, ..) | LinkState::Open(connection) => Some(connection),
+            LinkState::Waiting(_) | LinkState::Connecting(..) => None,
         }
     }
 
     pub(super) fn is_open(&self) -> bool {
-        matches!(self.state, State::Open(_))
+        matches!(self.state, LinkState::Open(_))
     }
 
     /// Whether data for the link would probably not arrive.
@@ -179,8 +179,10 @@ impl Link {
 
     pub(super) fn due_at(&self) -> Option<Instant> {
         match self.state {
-            State::Waiting(at) | State::Connecting(_, at) | State::Shaking(_, _, at) => Some(at),
-            State::Open(_) => None,
+            LinkState::Waiting(at)
+            | LinkState::Connecting(_, at)
+            | LinkState::Shaking(_, _, at) => Some(at),
+            LinkState::Open(_) => None,
         }
     }
 
@@ -189,7 +191,7 @@ impl Link {
     pub(super) fn fail(&mut self, now: Instant) {
         let pause = PAUSE_MIN * (1 << self.failures.min(5));
         self.failures += 1;
-        self.state = State::Waiting(now + pause.min(PAUSE_MAX));
+        self.state = LinkState::Waiting(now + pause.min(PAUSE_MAX));
         self.reader = FrameReader::default();
         self.writer = FrameWriter::default();
         self.messages = Batches::of_messages();
@@ -246,7 +248,7 @@ impl Link {
     /// The last output of a handshake that has failed, with the reason.
     pub(super) fn take_last_words(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
-        if matches!(self.state, State::Shaking(..)) {
+        if matches!(self.state, LinkState::Shaking(..)) {
             self.write_handshake(0, &mut out);
         }
         out

@@ -31,7 +31,7 @@ use gridkv_core::replication::Place;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
-use super::link::{Link, State, Target, WAITING_BYTES_MAX};
+use super::link::{Link, LinkState, Target, WAITING_BYTES_MAX};
 use super::link_log::LinkLog;
 use super::peers::{Figures, Traffic, rules};
 use super::transport::Carrier;
@@ -431,7 +431,7 @@ impl Links {
         let due: Vec<LinkId> = self.unopened.iter().filter(is_due).copied().collect();
         for id in due {
             let link = self.links.get(&id).expect("it was just listed");
-            if matches!(link.state, State::Waiting(_)) {
+            if matches!(link.state, LinkState::Waiting(_)) {
                 if let Err(error) = self.connect(ring, id, now) {
                     self.tell_failure(id, &error.to_string());
                     changes.extend(self.lose(ring, id, now));
@@ -448,7 +448,7 @@ impl Links {
         let link = self.links.get_mut(&id).expect("the caller has looked it up");
         let dialled = self.carrier.streams.dial(link.address)?;
         ring.watch(Arc::clone(&dialled.socket), dialled.ready, id.0);
-        link.state = State::Connecting(dialled.socket, now + self.carrier.connect_timeout);
+        link.state = LinkState::Connecting(dialled.socket, now + self.carrier.connect_timeout);
         Ok(())
     }
 
@@ -460,11 +460,12 @@ impl Links {
         now: Instant,
     ) -> Option<Change> {
         let link = self.links.get_mut(&id)?;
-        if !matches!(link.state, State::Connecting(..)) {
+        if !matches!(link.state, LinkState::Connecting(..)) {
             return None;
         }
         let target = link.target.expect("only what is dialled connects");
-        let State::Connecting(socket, _) = std::mem::replace(&mut link.state, State::Waiting(now))
+        let LinkState::Connecting(socket, _) =
+            std::mem::replace(&mut link.state, LinkState::Waiting(now))
         else {
             unreachable!("it was just looked at")
         };
@@ -483,7 +484,7 @@ impl Links {
             Handshake::initiate(&self.local, self.hello, random(), target.shard);
         let link = self.links.get_mut(&id).expect("it was just there");
         let until = now + self.carrier.connect_timeout;
-        link.state = State::Shaking(connection, Box::new(handshake), until);
+        link.state = LinkState::Shaking(connection, Box::new(handshake), until);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.dial()));
         link.others.insert(0, (Kind::Handshake, first));
@@ -504,7 +505,7 @@ impl Links {
     ) -> Result<Option<Change>, String> {
         let local = Arc::clone(&self.local);
         let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
-        let State::Shaking(connection, handshake, _) = &mut link.state else {
+        let LinkState::Shaking(connection, handshake, _) = &mut link.state else {
             return Err("it shakes hands again".to_owned());
         };
         let connection = *connection;
@@ -575,7 +576,7 @@ impl Links {
         };
         link.receive_seal = receive;
         link.seal_after_handshake = Some(send);
-        link.state = State::Open(connection);
+        link.state = LinkState::Open(connection);
         self.unopened.remove(&id);
         self.strangers.remove(id);
         link.peer = Some(peer.id);
@@ -677,9 +678,9 @@ impl Links {
 
 pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
     match &link.state {
-        State::Connecting(..) => ring.unwatch(id.0),
-        State::Shaking(connection, ..) | State::Open(connection) => ring.close(*connection),
-        State::Waiting(_) => {}
+        LinkState::Connecting(..) => ring.unwatch(id.0),
+        LinkState::Shaking(connection, ..) | LinkState::Open(connection) => ring.close(*connection),
+        LinkState::Waiting(_) => {}
     }
 }
 

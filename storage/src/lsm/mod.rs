@@ -21,7 +21,7 @@
 //!
 //! # What a batch has
 //!
-//! All writes between two turns are one batch, together with the store's [`State`]: counts, floor and promises are
+//! All writes between two turns are one batch, together with the store's [`StoreState`]: counts, floor and promises are
 //! always those of the records beside them, after any crash.
 //!
 //! # What blocks the core
@@ -54,7 +54,7 @@ use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 use self::fresh::Fresh;
 use self::loads::Loads;
 use self::names::Listings;
-use self::record::{RecordMeta, State, Stored, expiry_key, tree_key};
+use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
 use self::scan::ScannedRecord;
 use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
 use crate::backend::{
@@ -92,7 +92,7 @@ pub(crate) struct LsmStorage {
     cache: MemoryStorage,
     loads: Loads,
     listings: Listings,
-    state: State,
+    state: StoreState,
     /// Records with versions up to `cleared` that are still in the trees: the next token to look at.
     clearing_from: Option<Token>,
     /// The trees were emptied at this version: a read from before may still come in.
@@ -222,7 +222,7 @@ impl LsmStorage {
             }),
             loads: Loads::default(),
             listings: Listings::default(),
-            state: State { is_clearing: false, ..state },
+            state: StoreState { is_clearing: false, ..state },
             wiped: Version::ZERO,
             clearing_from: state.is_sweeping.then_some(options.range.first()),
             cleared_at: LogPosition::default(),

@@ -261,7 +261,7 @@ impl Totals {
 
 /// What a store knows besides its records. Each batch of writes has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct StoreState {
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) cleared: Version,
@@ -277,7 +277,7 @@ pub(super) struct State {
 const FORMAT: u64 = 2;
 const FIELD_COUNT: usize = 14;
 
-impl State {
+impl StoreState {
     pub(super) fn encode(&self) -> Vec<u8> {
         let Self { version_max, floor, cleared, promised, totals, .. } = self;
         let versions = [version_max, floor, cleared, promised];

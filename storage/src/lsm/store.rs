@@ -6,7 +6,7 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::fresh::Entry as Fresh;
 use super::loads::Name;
-use super::record::{RecordMeta, State, Stored, Totals};
+use super::record::{RecordMeta, StoreState, Stored, Totals};
 use super::scan::ScannedRecord;
 use super::threads::{Job, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep, record};
@@ -463,7 +463,7 @@ impl Keyspace for LsmStorage {
         state.is_sweeping = false;
         self.pending = Pending::new(&self.trees);
         let mut begun = Box::new(self.trees.database.batch());
-        let begun_state = State { is_clearing: true, ..self.state };
+        let begun_state = StoreState { is_clearing: true, ..self.state };
         begun.insert(&self.trees.state, record::STATE_KEY, begun_state.encode());
         self.pending.before = Some(Job::Clear { begun });
         // A position of its own, whether the batch before had one or not.

@@ -25,7 +25,7 @@ use fjall::{
 use gridkv_cluster::Token;
 
 use super::names::{Listing, Query};
-use super::record::{STATE_KEY, State, Stored, split_tree_key};
+use super::record::{STATE_KEY, StoreState, Stored, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::BellRope;
 
@@ -96,9 +96,9 @@ impl Trees {
     }
 
     /// The state of the store; `None` for a new one.
-    pub(super) fn read_state(&self) -> fjall::Result<Option<State>> {
+    pub(super) fn read_state(&self) -> fjall::Result<Option<StoreState>> {
         let Some(bytes) = self.state.get(STATE_KEY)? else { return Ok(None) };
-        let state = State::decode(&bytes);
+        let state = StoreState::decode(&bytes);
         // Damage of the bytes themselves is found before.
         state.map(Some).map_err(|_| io::Error::other("another version has written it").into())
     }

@@ -327,7 +327,8 @@ fn a_part_of_the_key_that_fixes_the_secret_is_refused() {
     for weak in [[0; 32], one] {
         let (mut ends, mut first) = start(&initiator, &responder);
         first[40..72].copy_from_slice(&weak);
-        let State::AwaitResponder { introduction, .. } = &mut ends.initiator.1.state else {
+        let HandshakeState::AwaitResponder { introduction, .. } = &mut ends.initiator.1.state
+        else {
             panic!("it has introduced itself")
         };
         introduction.clone_from(&first);
