@@ -70,7 +70,7 @@ pub(super) struct Connection {
     pub(super) closing: bool,
 }
 
-enum Slot {
+enum ConnectionSlot {
     Free { generation: u32 },
     Used(Connection),
 }
@@ -78,7 +78,7 @@ enum Slot {
 /// The slots.
 #[derive(Default)]
 pub(super) struct Connections {
-    slots: Vec<Slot>,
+    slots: Vec<ConnectionSlot>,
     free: Vec<u32>,
 }
 
@@ -89,12 +89,14 @@ impl Connections {
     /// Assigns a slot to a socket.
     pub(super) fn insert(&mut self, socket: OwnedFd) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::Free { generation: 0 });
+            self.slots.push(ConnectionSlot::Free { generation: 0 });
             u32::try_from(self.slots.len() - 1).expect("descriptors run out before slots do")
         });
         let entry = &mut self.slots[slot as usize];
-        let Slot::Free { generation } = *entry else { panic!("a slot on the free list is free") };
-        *entry = Slot::Used(Connection {
+        let ConnectionSlot::Free { generation } = *entry else {
+            panic!("a slot on the free list is free")
+        };
+        *entry = ConnectionSlot::Used(Connection {
             generation,
             socket,
             receiving: Receiving::Paused,
@@ -109,7 +111,7 @@ impl Connections {
     /// The connection, unless it is gone.
     pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {
         match self.slots.get_mut(id.slot as usize) {
-            Some(Slot::Used(connection)) if connection.generation == id.generation => {
+            Some(ConnectionSlot::Used(connection)) if connection.generation == id.generation => {
                 Some(connection)
             }
             _ => None,
@@ -120,7 +122,9 @@ impl Connections {
     pub(super) fn remove(&mut self, id: ConnectionId) -> Connection {
         let generation = (id.generation + 1) & GENERATION_MASK;
         let slot = &mut self.slots[id.slot as usize];
-        let Slot::Used(connection) = std::mem::replace(slot, Slot::Free { generation }) else {
+        let ConnectionSlot::Used(connection) =
+            std::mem::replace(slot, ConnectionSlot::Free { generation })
+        else {
             panic!("a connection is removed once");
         };
         assert_eq!(connection.generation, id.generation);
@@ -131,9 +135,9 @@ impl Connections {
 
     /// All open connections.
     pub(super) fn ids(&self) -> Vec<ConnectionId> {
-        let id = |(slot, entry): (usize, &Slot)| match entry {
-            Slot::Free { .. } => None,
-            Slot::Used(connection) => Some(ConnectionId {
+        let id = |(slot, entry): (usize, &ConnectionSlot)| match entry {
+            ConnectionSlot::Free { .. } => None,
+            ConnectionSlot::Used(connection) => Some(ConnectionId {
                 slot: u32::try_from(slot).expect("slots are numbered with u32"),
                 generation: connection.generation,
             }),

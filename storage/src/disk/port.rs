@@ -223,7 +223,7 @@ fn move_on(moved_len: &mut usize, count: usize, len: usize) -> Option<Result<(),
 }
 
 #[derive(Default)]
-struct Slot {
+struct OperationSlot {
     generation: u32,
     job: Option<Job>,
 }
@@ -231,7 +231,7 @@ struct Slot {
 /// All operations that have not ended, and their order of submission.
 #[derive(Default)]
 struct Table {
-    slots: Vec<Slot>,
+    slots: Vec<OperationSlot>,
     free: Vec<u32>,
     queue: VecDeque<u32>,
     in_flight: usize,
@@ -240,7 +240,7 @@ struct Table {
 impl Table {
     fn insert(&mut self, job: Job) {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::default());
+            self.slots.push(OperationSlot::default());
             u32::try_from(self.slots.len() - 1).expect("memory runs out before slots do")
         });
         let entry = &mut self.slots[slot as usize];

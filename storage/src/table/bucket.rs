@@ -12,7 +12,7 @@
 //! or one before it, and which lie in a later one: while it is 0, a search ends here. At 255 it
 //! stays until the segment is rebuilt.
 
-use super::heap::{Heap, Slot};
+use super::heap::{Heap, HeapSlot};
 use super::processor::{equal_bytes, prefetch_line};
 
 /// Slots of a bucket.
@@ -23,7 +23,7 @@ const PASSED: usize = SLOT_COUNT;
 const PASSED_STUCK: u8 = u8::MAX;
 const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
 
-const _: () = assert!(PASSED + 1 + SLOT_COUNT * Slot::BYTES == BYTES);
+const _: () = assert!(PASSED + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
 
 /// One byte of a key's token, for a quick comparison. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,32 +102,33 @@ impl Bucket {
     /// Where the eight bytes begin that end with those of the slot.
     #[inline]
     const fn word_at(index: usize) -> usize {
-        PASSED + 1 + index * Slot::BYTES - (size_of::<u64>() - Slot::BYTES)
+        PASSED + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
     }
 
     /// An occupied slot.
     #[inline]
-    pub(super) fn slot(&self, index: usize) -> Slot {
+    pub(super) fn slot(&self, index: usize) -> HeapSlot {
         let word = self.0[Self::word_at(index)..].first_chunk().expect("the last slot ends it");
-        Slot::from_bits(u64::from_le_bytes(*word) >> 16)
+        HeapSlot::from_bits(u64::from_le_bytes(*word) >> 16)
     }
 
     /// Changes an occupied slot.
     #[inline]
-    pub(super) fn set_slot(&mut self, index: usize, slot: Slot) {
+    pub(super) fn set_slot(&mut self, index: usize, slot: HeapSlot) {
         let at = Self::word_at(index) + 2;
-        self.0[at..at + Slot::BYTES].copy_from_slice(&slot.bits().to_le_bytes()[..Slot::BYTES]);
+        self.0[at..at + HeapSlot::BYTES]
+            .copy_from_slice(&slot.bits().to_le_bytes()[..HeapSlot::BYTES]);
     }
 
     /// Fills an empty slot.
-    pub(super) fn put(&mut self, index: usize, tag: Tag, slot: Slot) {
+    pub(super) fn put(&mut self, index: usize, tag: Tag, slot: HeapSlot) {
         assert!(index < SLOT_COUNT && self.0[index] == 0);
         self.0[index] = tag.0;
         self.set_slot(index, slot);
     }
 
     /// Empties an occupied slot.
-    pub(super) fn take(&mut self, index: usize) -> (Tag, Slot) {
+    pub(super) fn take(&mut self, index: usize) -> (Tag, HeapSlot) {
         assert!(index < SLOT_COUNT && self.0[index] != 0);
         (Tag(std::mem::take(&mut self.0[index])), self.slot(index))
     }
@@ -172,8 +173,8 @@ mod tests {
     use super::*;
 
     /// A slot whose 48 bits depend on a number.
-    fn slot(number: usize) -> Slot {
-        Slot::from_bits((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
+    fn slot(number: usize) -> HeapSlot {
+        HeapSlot::from_bits((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
     }
 
     proptest! {

@@ -142,9 +142,9 @@ fn allocate(bytes: usize) -> usize {
 
 /// Names an item of a heap: the content of a slot of the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Slot(u64);
+pub(crate) struct HeapSlot(u64);
 
-impl Slot {
+impl HeapSlot {
     /// Bytes of a slot in the index.
     pub(super) const BYTES: usize = 6;
 
@@ -296,7 +296,7 @@ impl Heap {
     }
 
     #[inline]
-    fn address(&self, slot: Slot) -> usize {
+    fn address(&self, slot: HeapSlot) -> usize {
         if slot.is_large() {
             self.large[slot.cell() as usize].address
         } else {
@@ -306,7 +306,7 @@ impl Heap {
 
     /// The item of a slot.
     #[inline]
-    pub(crate) fn item(&self, slot: Slot) -> Item<'_> {
+    pub(crate) fn item(&self, slot: HeapSlot) -> Item<'_> {
         // SAFETY: the cell of a slot holds an item, which changes only while the heap is borrowed
         // exclusively.
         unsafe { Item::at(self.address(slot)) }
@@ -314,7 +314,7 @@ impl Heap {
 
     /// Prefetches the first cache lines of an item: three, if it reaches into so many.
     #[inline]
-    pub(super) fn prefetch(&self, slot: Slot) {
+    pub(super) fn prefetch(&self, slot: HeapSlot) {
         let address = self.address(slot);
         prefetch_line(address);
         prefetch_line(address + 64);
@@ -323,7 +323,7 @@ impl Heap {
 
     /// Memory of an item, in bytes.
     #[inline]
-    pub(crate) fn bytes_of(&self, slot: Slot) -> usize {
+    pub(crate) fn bytes_of(&self, slot: HeapSlot) -> usize {
         if slot.is_large() {
             self.large[slot.cell() as usize].bytes
         } else {
@@ -332,17 +332,17 @@ impl Heap {
     }
 
     /// Adds an item, with stamp 0.
-    pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> Slot {
+    pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
         let bytes = used_bytes(mutation);
         let slot = match self.take_cell(bytes) {
-            Some(cell) => Slot(u64::from(cell)),
-            None => Slot(u64::from(self.add_large(bytes)) | IS_LARGE),
+            Some(cell) => HeapSlot(u64::from(cell)),
+            None => HeapSlot(u64::from(self.add_large(bytes)) | IS_LARGE),
         };
         self.write(slot, mutation)
     }
 
     #[inline]
-    fn write(&mut self, slot: Slot, mutation: &Mutation<'_>) -> Slot {
+    fn write(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
         assert!(used_bytes(mutation) <= self.bytes_of(slot), "an item fits its cell");
         let base = with_exposed_provenance_mut(self.address(slot));
         // SAFETY: the cell is the slot's alone, and the item fits. The heap is borrowed exclusively, so
@@ -352,7 +352,7 @@ impl Heap {
     }
 
     /// Replaces an item, in place if its cell would be little larger than needed. The stamp stays.
-    pub(super) fn overwrite(&mut self, slot: Slot, mutation: &Mutation<'_>) -> Slot {
+    pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
         let (bytes, cell_bytes) = (used_bytes(mutation), self.bytes_of(slot));
         let is_near = bytes <= cell_bytes && cell_bytes - bytes <= cell_bytes / HOLE_SHARE;
         if is_near || item_bytes(mutation) == cell_bytes {
@@ -363,7 +363,7 @@ impl Heap {
     }
 
     /// Frees the cell of a slot.
-    pub(super) fn free(&mut self, slot: Slot) {
+    pub(super) fn free(&mut self, slot: HeapSlot) {
         let number = slot.cell();
         if slot.is_large() {
             let free = Large { address: 0, bytes: 0 };
@@ -513,16 +513,16 @@ impl Heap {
 
     /// The item in a cell that [`Heap::next_step`] just returned.
     pub(super) fn item_to_move(&self, cell: u32) -> Item<'_> {
-        self.item(Slot(u64::from(cell)))
+        self.item(HeapSlot(u64::from(cell)))
     }
 
     /// True when the slot names this cell.
-    pub(super) const fn is_in(slot: Slot, cell: u32) -> bool {
+    pub(super) const fn is_in(slot: HeapSlot, cell: u32) -> bool {
         !slot.is_large() && slot.cell() == cell
     }
 
     /// Moves the item that [`Heap::next_step`] just returned into a hole. Returns its new slot.
-    pub(super) fn relocate(&mut self, slot: Slot) -> Slot {
+    pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
         let row = row_of(cell_bytes);
         assert_eq!(self.rows[row].last(), Some(slot.cell()), "the last item of a row moves");
@@ -532,7 +532,7 @@ impl Heap {
         // SAFETY: both are cells of the same size, and different ones: one holds an item.
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
         self.drop_last(row);
-        Slot(slot.0 & !CELL_MASK | u64::from(hole))
+        HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
     /// Frees one page or one large item, whatever slots name it, so that the heap serves for nothing

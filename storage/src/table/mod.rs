@@ -40,7 +40,7 @@ use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use bucket::{SLOT_COUNT, Tag};
 use directory::{DEPTH_MAX, Directory};
-use heap::{Heap, HeapStep, Slot, item_bytes};
+use heap::{Heap, HeapSlot, HeapStep, item_bytes};
 use item::Item;
 use segment::{Cell, Items, SPLIT_BUCKET_COUNT, Segment};
 pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenOf, stamp_age, stamp_at};
@@ -61,12 +61,12 @@ const DRAW_COUNT: usize = 16;
 pub(crate) struct Place {
     /// Number of the segment in the upper half, the cell in the lower half.
     at: NonZeroU64,
-    slot: Slot,
+    slot: HeapSlot,
 }
 
 impl Place {
     #[inline]
-    fn new(segment: u32, cell: Cell, slot: Slot) -> Self {
+    fn new(segment: u32, cell: Cell, slot: HeapSlot) -> Self {
         Self { at: NonZeroU64::from(cell.0) | u64::from(segment) << u32::BITS, slot }
     }
 
@@ -97,7 +97,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     #[inline]
-    fn of(slot: Slot, heap: &Heap) -> Self {
+    fn of(slot: HeapSlot, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
         Self {
@@ -162,7 +162,7 @@ impl Table {
     }
 
     /// The place of a slot that `accept`s, among those that may have the token.
-    fn find_where(&self, token: Token, accept: impl Fn(Slot) -> bool) -> Option<Place> {
+    fn find_where(&self, token: Token, accept: impl Fn(HeapSlot) -> bool) -> Option<Place> {
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
@@ -201,7 +201,7 @@ impl Table {
         }
     }
 
-    fn set_slot(&mut self, place: Place, slot: Slot) {
+    fn set_slot(&mut self, place: Place, slot: HeapSlot) {
         self.directory.segment_mut(place.segment()).set_slot(place.cell(), slot);
     }
 

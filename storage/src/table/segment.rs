@@ -24,7 +24,7 @@ use gridkv_cluster::{Mutation, ShardRange, Timestamp, Token, WallTime};
 
 use super::bucket::{Bucket, SLOT_COUNT, Tag};
 use super::directory::JUMP_MAX;
-use super::heap::{Heap, STAMP_COUNT, Slot, allocation_bytes};
+use super::heap::{Heap, HeapSlot, STAMP_COUNT, allocation_bytes};
 use super::item::Item;
 
 /// A segment with this many buckets splits instead of growing.
@@ -76,7 +76,7 @@ impl Items {
         (self.locator.token_of)(item.key())
     }
 
-    pub(super) fn position_of(&self, slot: Slot) -> u64 {
+    pub(super) fn position_of(&self, slot: HeapSlot) -> u64 {
         self.locator.range.position(self.token_of(self.heap.item(slot)))
     }
 }
@@ -246,7 +246,7 @@ impl Segment {
         tag: Tag,
         key: &[u8],
         heap: &Heap,
-    ) -> Option<(Cell, Slot)> {
+    ) -> Option<(Cell, HeapSlot)> {
         let mut index = self.home(position);
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[index];
@@ -299,7 +299,7 @@ impl Segment {
     }
 
     /// Inserts an item, for which the caller has made room. Returns its distance from its home, in buckets.
-    pub(super) fn insert(&mut self, position: u64, tag: Tag, item: Slot, heap: &Heap) -> usize {
+    pub(super) fn insert(&mut self, position: u64, tag: Tag, item: HeapSlot, heap: &Heap) -> usize {
         assert!((self.item_count as usize) < self.slot_count());
         let held = heap.item(item);
         self.item_count += 1;
@@ -332,7 +332,7 @@ impl Segment {
         self.is_crowded = is_large && sum > self.item_count as usize * CROWDED_DISTANCE;
     }
 
-    pub(super) fn remove(&mut self, cell: Cell, items: &Items) -> Slot {
+    pub(super) fn remove(&mut self, cell: Cell, items: &Items) -> HeapSlot {
         let mut index = self.home(items.position_of(self.slot(cell)));
         while index != cell.bucket() {
             self.buckets[index].unpass();
@@ -350,7 +350,7 @@ impl Segment {
         cell: Cell,
         mutation: &Mutation<'_>,
         heap: &mut Heap,
-    ) -> Slot {
+    ) -> HeapSlot {
         let before = self.slot(cell);
         let slot = heap.overwrite(before, mutation);
         if slot != before {
@@ -484,13 +484,13 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn slot(&self, cell: Cell) -> Slot {
+    pub(super) fn slot(&self, cell: Cell) -> HeapSlot {
         self.buckets[cell.bucket()].slot(cell.slot())
     }
 
     /// Changes the slot of an item.
     #[inline]
-    pub(super) fn set_slot(&mut self, cell: Cell, slot: Slot) {
+    pub(super) fn set_slot(&mut self, cell: Cell, slot: HeapSlot) {
         self.buckets[cell.bucket()].set_slot(cell.slot(), slot);
     }
 
@@ -600,7 +600,7 @@ fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {
 }
 
 /// Calls `show` for all items, in the order of [`drain`].
-fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(Slot)) {
+fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(HeapSlot)) {
     for (index, bucket) in buckets.iter().enumerate() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
         for slot in bucket.occupied() {
@@ -610,7 +610,7 @@ fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(Slot)) {
 }
 
 /// Removes all items, and passes each to `give`.
-fn drain(buckets: &mut [Bucket], heap: &Heap, mut give: impl FnMut(Tag, Slot)) {
+fn drain(buckets: &mut [Bucket], heap: &Heap, mut give: impl FnMut(Tag, HeapSlot)) {
     for index in 0..buckets.len() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
         for slot in buckets[index].occupied() {

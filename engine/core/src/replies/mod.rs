@@ -53,7 +53,7 @@ const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
 /// Behind this many bytes of replies, the next one begins a slot of its own.
 const SLOT_BYTES: usize = 256 << 10;
 
-enum Slot<B, H> {
+enum QueuedReply<B, H> {
     Ready(Vec<u8>, HoldMarks<H>),
     /// The remaining pieces of a reply, and their length.
     Pieces(VecDeque<Vec<u8>>, usize),
@@ -62,7 +62,7 @@ enum Slot<B, H> {
     Waiting(Gathering<B>),
 }
 
-impl<B, H> Slot<B, H> {
+impl<B, H> QueuedReply<B, H> {
     /// Bytes that are ready to be sent.
     fn len(&self) -> usize {
         match self {
@@ -94,7 +94,7 @@ pub type Complete<B> = (B, usize);
 pub struct Replies<B, H> {
     output: Vec<u8>,
     marks: HoldMarks<H>,
-    slots: VecDeque<Slot<B, H>>,
+    slots: VecDeque<QueuedReply<B, H>>,
     base: u64,
     /// The numbers of slots that wait, and of those among them whose reply may be as long as a value.
     waiting_count: usize,
@@ -126,12 +126,12 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             Some(slot) => slot.len(),
         };
         if before >= SLOT_BYTES {
-            self.push(Slot::Ready(Vec::new(), HoldMarks::default()));
+            self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
         }
     }
 
-    fn push(&mut self, slot: Slot<B, H>) {
-        self.held_bytes += self.slots.back().map_or(0, Slot::len);
+    fn push(&mut self, slot: QueuedReply<B, H>) {
+        self.held_bytes += self.slots.back().map_or(0, QueuedReply::len);
         self.slots.push_back(slot);
     }
 
@@ -141,11 +141,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         if self.slots.is_empty() {
             return &mut self.output;
         }
-        if !matches!(self.slots.back(), Some(Slot::Ready(..))) {
-            self.push(Slot::Ready(Vec::new(), HoldMarks::default()));
+        if !matches!(self.slots.back(), Some(QueuedReply::Ready(..))) {
+            self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
         }
         match self.slots.back_mut() {
-            Some(Slot::Ready(bytes, _)) => bytes,
+            Some(QueuedReply::Ready(bytes, _)) => bytes,
             _ => unreachable!("a ready slot was just put there"),
         }
     }
@@ -154,7 +154,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     pub fn hold(&mut self, start: usize, hold: DurablePoint, held: H) {
         let (bytes, marks) = match self.slots.back_mut() {
             None => (&self.output, &mut self.marks),
-            Some(Slot::Ready(bytes, marks)) => (&*bytes, marks),
+            Some(QueuedReply::Ready(bytes, marks)) => (&*bytes, marks),
             Some(_) => unreachable!("a reply was just written"),
         };
         if bytes.len() > start {
@@ -171,7 +171,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Whether a buffer was handed out for a reply that comes later after all.
     #[inline]
     fn ends_unused(&self) -> bool {
-        matches!(self.slots.back(), Some(Slot::Ready(bytes, _)) if bytes.is_empty())
+        matches!(self.slots.back(), Some(QueuedReply::Ready(bytes, _)) if bytes.is_empty())
     }
 
     /// Reserves the place of a later reply, which comes in `part_count` parts.
@@ -186,11 +186,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         assert!(part_count > 0);
         if self.ends_unused() {
             self.slots.pop_back();
-            self.held_bytes -= self.slots.back().map_or(0, Slot::len);
+            self.held_bytes -= self.slots.back().map_or(0, QueuedReply::len);
         }
         self.waiting_count += 1;
         self.waiting_value_count += usize::from(gather == Gather::Value);
-        self.push(Slot::Waiting(Gathering {
+        self.push(QueuedReply::Waiting(Gathering {
             gather,
             protocol,
             parts_left: part_count,
@@ -206,7 +206,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Adds one part. With the last one the reply is complete.
     pub fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete<B>> {
         let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
-        let Slot::Waiting(waiting) = &mut self.slots[index] else {
+        let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         match part {
@@ -227,7 +227,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
         let reply = waiting.complete();
         let complete = (waiting.begun.clone(), reply.len());
-        self.fill(index, Slot::Ready(reply, HoldMarks::default()));
+        self.fill(index, QueuedReply::Ready(reply, HoldMarks::default()));
         Some(complete)
     }
 
@@ -235,25 +235,25 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     pub fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
         let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
         let (mut all, waiting) = match &mut self.slots[index] {
-            Slot::Waiting(waiting) => (VecDeque::new(), waiting),
-            Slot::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
+            QueuedReply::Waiting(waiting) => (VecDeque::new(), waiting),
+            QueuedReply::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
             _ => panic!("a reply is completed once"),
         };
         assert_eq!(waiting.gather, Gather::One, "what is gathered is not a whole reply");
         all.extend(if waiting.is_mute { Vec::new() } else { pieces });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
         let complete = (waiting.begun.clone(), reply_bytes);
-        self.fill(index, Slot::Pieces(all, reply_bytes));
+        self.fill(index, QueuedReply::Pieces(all, reply_bytes));
         complete
     }
 
     /// Adds a piece to a reply that goes on.
     pub fn stream(&mut self, sequence: u64, piece: Vec<u8>) {
         let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
-        if let Slot::Waiting(waiting) = &self.slots[index] {
-            self.slots[index] = Slot::Streamed(VecDeque::new(), 0, waiting.clone());
+        if let QueuedReply::Waiting(waiting) = &self.slots[index] {
+            self.slots[index] = QueuedReply::Streamed(VecDeque::new(), 0, waiting.clone());
         }
-        let Slot::Streamed(pieces, len, waiting) = &mut self.slots[index] else {
+        let QueuedReply::Streamed(pieces, len, waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         if piece.is_empty() || waiting.is_mute {
@@ -269,8 +269,10 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Puts a complete reply into the slot that has waited for it.
-    fn fill(&mut self, index: usize, slot: Slot<B, H>) {
-        let (Slot::Waiting(waiting) | Slot::Streamed(_, _, waiting)) = &self.slots[index] else {
+    fn fill(&mut self, index: usize, slot: QueuedReply<B, H>) {
+        let (QueuedReply::Waiting(waiting) | QueuedReply::Streamed(_, _, waiting)) =
+            &self.slots[index]
+        else {
             unreachable!("it was looked at");
         };
         self.waiting_count -= 1;
@@ -293,29 +295,29 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             };
             let is_last = self.slots.len() == 1;
             let (bytes, marks) = match self.slots.front_mut() {
-                None | Some(Slot::Waiting(_)) => return,
-                Some(Slot::Ready(bytes, _)) if is_left(bytes) => return,
-                Some(Slot::Ready(bytes, marks)) => {
+                None | Some(QueuedReply::Waiting(_)) => return,
+                Some(QueuedReply::Ready(bytes, _)) if is_left(bytes) => return,
+                Some(QueuedReply::Ready(bytes, marks)) => {
                     let ready = (std::mem::take(bytes), std::mem::take(marks));
                     self.slots.pop_front();
                     self.base += 1;
                     ready
                 }
-                Some(Slot::Streamed(pieces, ..)) if pieces.is_empty() => return,
-                Some(Slot::Pieces(pieces, left) | Slot::Streamed(pieces, left, _)) => {
-                    match pieces.front() {
-                        Some(piece) if is_left(piece) => return,
-                        Some(piece) => {
-                            *left -= piece.len();
-                            (pieces.pop_front().unwrap_or_default(), HoldMarks::default())
-                        }
-                        None => {
-                            self.slots.pop_front();
-                            self.base += 1;
-                            continue;
-                        }
+                Some(QueuedReply::Streamed(pieces, ..)) if pieces.is_empty() => return,
+                Some(
+                    QueuedReply::Pieces(pieces, left) | QueuedReply::Streamed(pieces, left, _),
+                ) => match pieces.front() {
+                    Some(piece) if is_left(piece) => return,
+                    Some(piece) => {
+                        *left -= piece.len();
+                        (pieces.pop_front().unwrap_or_default(), HoldMarks::default())
                     }
-                }
+                    None => {
+                        self.slots.pop_front();
+                        self.base += 1;
+                        continue;
+                    }
+                },
             };
             if !is_last {
                 self.held_bytes -= bytes.len();
@@ -341,7 +343,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
     /// The number of bytes that are ready to be sent, or wait for their turn.
     pub fn len(&self) -> usize {
-        self.output.len() + self.held_bytes + self.slots.back().map_or(0, Slot::len)
+        self.output.len() + self.held_bytes + self.slots.back().map_or(0, QueuedReply::len)
     }
 
     /// Whether there are bytes to send, at once or once they are not held any more.
@@ -408,7 +410,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Memory held, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.output.capacity() + self.len() - self.output.len()
-            + self.slots.capacity() * size_of::<Slot<B, H>>()
+            + self.slots.capacity() * size_of::<QueuedReply<B, H>>()
     }
 }
 

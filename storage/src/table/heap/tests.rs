@@ -7,7 +7,7 @@ use super::*;
 
 impl Heap {
     /// Does all that [`Heap::next_step`] asks for, for a model that maps each key to its slot.
-    fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, Slot>) {
+    fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, HeapSlot>) {
         loop {
             match self.next_step() {
                 HeapStep::Done => return,
@@ -52,7 +52,7 @@ fn mutation<'a>(key: &'a [u8], value: Option<&'a [u8]>, expires: Option<u64>) ->
     Mutation { key, value, version, expires_at: expires.map(WallTime::from_millis) }
 }
 
-fn assert_holds(heap: &Heap, slot: Slot, mutation: &Mutation<'_>) {
+fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
     assert_eq!(&heap.item(slot).mutation(), mutation);
     assert_eq!(heap.item(slot).is_tombstone(), mutation.value.is_none());
     let payload_bytes = mutation.key.len() + mutation.value.map_or(0, <[u8]>::len);
