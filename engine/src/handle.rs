@@ -15,7 +15,7 @@ use gridkv_cluster::{ShardRange, Token, Version, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Answer, Copies, JobHeader, once, repeatable, repeatable_about};
+use gridkv_core::job::{Access, Copies, JobHeader, JobResult, once, repeatable, repeatable_about};
 use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
@@ -506,7 +506,7 @@ impl Handle {
         core: usize,
         access: Access,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
-    ) -> Result<Answer<T>, Error> {
+    ) -> Result<JobResult<T>, Error> {
         let (job, answer) = once(access, work);
         self.post(core, Message::Job(job)).await?;
         Ok(answer)

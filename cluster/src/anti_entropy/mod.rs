@@ -52,7 +52,7 @@ use crate::replication::{Quorums, View};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
 use crate::topology::slots::Filled;
-use crate::wire::comparison::Answer;
+use crate::wire::comparison::ComparisonAnswer;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId};
 
 /// Comparisons number their requests from here on; the numbers of coordinators stay below.
@@ -422,14 +422,14 @@ impl AntiEntropy {
         let ReplyKind::Compared { is_whole } = reply.kind else {
             return pass.fail();
         };
-        let answer = mutation.map(Answer::decode);
+        let answer = mutation.map(ComparisonAnswer::decode);
         let Some(Ok(answer)) = answer else { return pass.fail() };
         // A peer that is not whole may have lost deletions.
         let is_known = !is_whole && !needs_old;
         let passed_over = if is_whole { Version::ZERO } else { passed_over };
-        probe!(matches!(answer, Answer::Parts(_)), "copies that differ in some parts");
+        probe!(matches!(answer, ComparisonAnswer::Parts(_)), "copies that differ in some parts");
         let merging_count = pass.on_answer(now.at, versions, is_whole, &answer);
-        if let Answer::Records(records) = &answer
+        if let ComparisonAnswer::Records(records) = &answer
             && is_whole
         {
             let is_gone = |(token, version): &(Token, Version)| {
@@ -450,7 +450,9 @@ impl AntiEntropy {
             self.rests_until = self.rests_until.max(now.at) + rest;
             pass.rest(self.rests_until);
         }
-        let Answer::Records(records) = answer else { unreachable!("nothing else is merged") };
+        let ComparisonAnswer::Records(records) = answer else {
+            unreachable!("nothing else is merged")
+        };
         // Replies to a merge carry a number of their own.
         self.request += 1;
         let ask = Ask { request: self.request, epoch: pass.since, kind: AskKind::Merge };

@@ -18,7 +18,7 @@ use super::digest::{Digest, PART_COUNT, Stretch};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
-use crate::wire::comparison::{Answer, Own, Question};
+use crate::wire::comparison::{ComparisonAnswer, Own, Question};
 
 /// Most keys in one digest, which are read without a break.
 pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
@@ -167,14 +167,14 @@ impl Pass {
         now: Instant,
         versions: &impl Versions,
         is_whole: bool,
-        answer: &Answer<'_>,
+        answer: &ComparisonAnswer<'_>,
     ) -> usize {
         let Some(Todo { stretch, .. }) = self.asked.take() else { return 0 };
         self.until = now + self.patience;
         self.is_whole &= is_whole;
         match answer {
-            Answer::Same => {}
-            Answer::Parts(theirs) => {
+            ComparisonAnswer::Same => {}
+            ComparisonAnswer::Parts(theirs) => {
                 let own = parts(versions, stretch, self.newer_than);
                 // In reverse, since the next range is taken from the end.
                 for at in (0..PART_COUNT).rev() {
@@ -183,11 +183,11 @@ impl Pass {
                     }
                 }
             }
-            Answer::TooMany => {
+            ComparisonAnswer::TooMany => {
                 let parts = (0..PART_COUNT).rev().filter_map(|at| stretch.part(at));
                 self.todo.extend(parts.map(|stretch| Todo { stretch, differs: false }));
             }
-            Answer::Records(records) => {
+            ComparisonAnswer::Records(records) => {
                 let rest = records.next.map(|first| Stretch::new(first, stretch.last));
                 match rest {
                     Some(Some(rest)) if rest.first > stretch.first => {
@@ -261,7 +261,7 @@ pub fn compare(
     stretch: Stretch,
     newer_than: Timestamp,
     theirs: Digest,
-) -> Answer<'static> {
+) -> ComparisonAnswer<'static> {
     let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
     // The asker's digest has at most a fourth as many keys. With far more keys here, smaller ranges
     // are compared.
@@ -273,10 +273,10 @@ pub fn compare(
             }
         });
     if next.is_some_and(|next| stretch.contains(next)) {
-        Answer::TooMany
+        ComparisonAnswer::TooMany
     } else if own == theirs {
-        Answer::Same
+        ComparisonAnswer::Same
     } else {
-        Answer::Parts(parts)
+        ComparisonAnswer::Parts(parts)
     }
 }

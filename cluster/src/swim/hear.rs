@@ -25,14 +25,14 @@ enum Way {
 
 /// The answer that the claims of a packet call for, besides the one to its kind.
 #[derive(Debug, Default)]
-struct Answer {
+struct Reaction {
     /// Newer claims than those of the sender.
     corrections: Vec<Claim>,
     /// True when the sender has a wrong belief about this node.
     is_accused: bool,
 }
 
-impl Answer {
+impl Reaction {
     const fn is_due(&self) -> bool {
         self.is_accused || !self.corrections.is_empty()
     }
@@ -123,8 +123,8 @@ impl Swim {
     }
 
     /// Handles the claims and the header of a packet.
-    fn hear(&mut self, packet: &Packet, way: Way) -> Answer {
-        let mut answer = Answer::default();
+    fn hear(&mut self, packet: &Packet, way: Way) -> Reaction {
+        let mut answer = Reaction::default();
         self.hear_epoch(&packet.header);
         let sender = Claim::plain(packet.header.sender);
         self.hear_claim(&sender, Way::Itself, &mut answer);
@@ -147,7 +147,7 @@ impl Swim {
         }
     }
 
-    fn hear_claim(&mut self, claim: &Claim, way: Way, answer: &mut Answer) {
+    fn hear_claim(&mut self, claim: &Claim, way: Way, answer: &mut Reaction) {
         let id = claim.member.id;
         assert_ne!(id, self.own.id);
         let Some(known) = self.roster.rank(id) else {

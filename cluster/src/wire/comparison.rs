@@ -40,7 +40,7 @@ pub enum Own {
 
 /// The answer to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer<'a> {
+pub enum ComparisonAnswer<'a> {
     /// To a digest: mine is the same.
     Same,
     /// To a digest: the digests of the range's [`PART_COUNT`] parts, in order.
@@ -168,18 +168,18 @@ pub struct AnswerWriter {
 }
 
 impl AnswerWriter {
-    /// [`Answer::Same`], [`Answer::TooMany`] or [`Answer::Parts`].
+    /// [`ComparisonAnswer::Same`], [`ComparisonAnswer::TooMany`] or [`ComparisonAnswer::Parts`].
     ///
     /// # Panics
     ///
     /// On records, which are added one by one, and on another number of parts.
     #[must_use]
-    pub fn digests(answer: &Answer<'_>) -> Self {
+    pub fn digests(answer: &ComparisonAnswer<'_>) -> Self {
         let mut value = Vec::new();
         match answer {
-            Answer::Same => value.push(SAME),
-            Answer::TooMany => value.push(TOO_MANY),
-            Answer::Parts(parts) => {
+            ComparisonAnswer::Same => value.push(SAME),
+            ComparisonAnswer::TooMany => value.push(TOO_MANY),
+            ComparisonAnswer::Parts(parts) => {
                 assert_eq!(parts.len(), PART_COUNT);
                 value.push(PARTS);
                 for part in parts {
@@ -187,12 +187,12 @@ impl AnswerWriter {
                     value.extend_from_slice(&part.sum.to_le_bytes());
                 }
             }
-            Answer::Records(_) => unreachable!("records are added one by one"),
+            ComparisonAnswer::Records(_) => unreachable!("records are added one by one"),
         }
         Self { value }
     }
 
-    /// Starts [`Answer::Records`] without records. The versions in `gone` come from the question.
+    /// Starts [`ComparisonAnswer::Records`] without records. The versions in `gone` come from the question.
     ///
     /// # Panics
     ///
@@ -242,7 +242,7 @@ impl AnswerWriter {
     }
 }
 
-impl<'a> Answer<'a> {
+impl<'a> ComparisonAnswer<'a> {
     /// Parses the mutation of an [`AnswerWriter`].
     ///
     /// # Errors
@@ -347,16 +347,19 @@ mod tests {
     #[test]
     fn answers_come_back() {
         let parts = vec![Digest { count: 1, sum: 2 }; PART_COUNT];
-        for answer in [Answer::Same, Answer::TooMany, Answer::Parts(parts)] {
+        for answer in
+            [ComparisonAnswer::Same, ComparisonAnswer::TooMany, ComparisonAnswer::Parts(parts)]
+        {
             let bytes = AnswerWriter::digests(&answer).finish(None);
-            assert_eq!(Answer::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
+            assert_eq!(ComparisonAnswer::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
         }
         let mut writer = AnswerWriter::records(&versions(2));
         let record = |key| Mutation { key, value: Some(b"v"), version: WRITTEN, expires_at: None };
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
         let bytes = writer.finish(Some(Token(9)));
-        let Ok(Answer::Records(records)) = Answer::decode(&mutation::access(&bytes).unwrap())
+        let Ok(ComparisonAnswer::Records(records)) =
+            ComparisonAnswer::decode(&mutation::access(&bytes).unwrap())
         else {
             panic!("they are records");
         };
@@ -373,7 +376,7 @@ mod tests {
             let mutation =
                 Mutation { key: &key, value: Some(&value), version: WRITTEN, expires_at: None };
             drop(Question::decode(&mutation));
-            if let Ok(Answer::Records(records)) = Answer::decode(&mutation) {
+            if let Ok(ComparisonAnswer::Records(records)) = ComparisonAnswer::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());
             }
         }

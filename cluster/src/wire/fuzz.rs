@@ -4,7 +4,7 @@ use rkyv::util::AlignedVec;
 
 use super::call::{Call, CallAnswer};
 use super::command::{Command, CommandReply};
-use super::comparison::{Answer, Question};
+use super::comparison::{ComparisonAnswer, Question};
 use super::frame::FrameReader;
 use super::message::{self, Message};
 use super::{body, preamble};
@@ -28,7 +28,7 @@ fn compare(mutation: &Mutation<'_>) {
         let again = mutation::access(&again).expect("it was just written");
         assert_eq!(Question::decode(&again).as_ref(), Ok(&question));
     }
-    let _ = Answer::decode(mutation);
+    let _ = ComparisonAnswer::decode(mutation);
 }
 
 fn read_as_all(bytes: &[u8]) {

@@ -158,7 +158,7 @@ pub enum ReplyKind {
         /// The version; zero when there is none.
         mark: Stamp,
     },
-    /// The mutation that comes with the reply is an [`Answer`](super::comparison::Answer).
+    /// The mutation that comes with the reply is an [`Answer`](super::comparison::ComparisonAnswer).
     Compared {
         /// True when the replica surely has every write that it has acknowledged in the range.
         is_whole: bool,

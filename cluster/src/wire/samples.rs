@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use super::call::{Call, CallAnswer, ClientFamily, Report};
 use super::command::{Command, CommandReply, End};
-use super::comparison::{Answer as Difference, AnswerWriter, Own, Question};
+use super::comparison::{AnswerWriter, ComparisonAnswer, Own, Question};
 use super::frame::{FrameWriter, Kind};
 use super::message::{Ask, AskKind, Reason, Reply, ReplyKind, push_ask, push_reply};
 use super::preamble::Preamble;
@@ -141,9 +141,11 @@ fn comparisons() -> Vec<Vec<u8>> {
     vec![
         ask(Own::Digest(digest)),
         ask(Own::Versions(vec![(Token(5), VERSION_7)])),
-        AnswerWriter::digests(&Difference::Same).finish(None).to_vec(),
-        AnswerWriter::digests(&Difference::TooMany).finish(None).to_vec(),
-        AnswerWriter::digests(&Difference::Parts(vec![digest; PART_COUNT])).finish(None).to_vec(),
+        AnswerWriter::digests(&ComparisonAnswer::Same).finish(None).to_vec(),
+        AnswerWriter::digests(&ComparisonAnswer::TooMany).finish(None).to_vec(),
+        AnswerWriter::digests(&ComparisonAnswer::Parts(vec![digest; PART_COUNT]))
+            .finish(None)
+            .to_vec(),
         records.finish(Some(Token(7))).to_vec(),
     ]
 }

@@ -137,7 +137,7 @@ struct Errand<T, F> {
 }
 
 /// Receives the result of a job. It fails when the job's core stops.
-pub type Answer<T> = oneshot::AsyncReceiver<Result<T, Error>>;
+pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
 impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T, F> {
     fn access(&self) -> Access {
@@ -206,7 +206,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
 /// nothing, or keep track of its changes.
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-) -> (Box<dyn Job>, Answer<T>) {
+) -> (Box<dyn Job>, JobResult<T>) {
     repeatable_about(JobHeader::NOTHING, None, work, Copies::default())
 }
 
@@ -216,7 +216,7 @@ pub fn repeatable_about<T: Send + 'static>(
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     copies: Copies<T>,
-) -> (Box<dyn Job>, Answer<T>) {
+) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
     let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
@@ -226,7 +226,7 @@ pub fn repeatable_about<T: Send + 'static>(
 /// One step of a walk over the keys of a core. It ends early when nobody waits for it any more.
 pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-) -> (Box<dyn Job>, Answer<T>) {
+) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (token, header, copies) = (None, JobHeader::NOTHING, Copies::default());
     let (can_wait, is_step, result) = (true, true, None);
@@ -238,7 +238,7 @@ pub fn step<T: Send + 'static>(
 pub fn once<T: Send + 'static>(
     access: Access,
     work: impl FnOnce(&mut Shards) -> T + Send + 'static,
-) -> (Box<dyn Job>, Answer<T>) {
+) -> (Box<dyn Job>, JobResult<T>) {
     let mut work = Some(work);
     let run = move |shards: &mut Shards| Ok(work.take().expect("it is run once")(shards));
     let (answer, receiver) = oneshot::async_channel();

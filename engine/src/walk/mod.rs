@@ -15,7 +15,7 @@ use futures_lite::Stream;
 use futures_lite::future::block_on;
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, Answer};
+use gridkv_core::job::{self, JobResult};
 use gridkv_core::shards::Shards;
 use gridkv_core::walk::{self, Cursor};
 use gridkv_storage::KeyRange;
@@ -240,7 +240,7 @@ async fn start_step<T: Send + 'static>(
     handle: &Handle,
     core: usize,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-) -> Result<Answer<T>, Error> {
+) -> Result<JobResult<T>, Error> {
     let (job, answer) = job::step(work);
     handle.post(core, Message::Job(job)).await?;
     Ok(answer)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::{Digest, Stretch};
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::wire::comparison::{Answer, Own, Question};
+use gridkv_cluster::wire::comparison::{ComparisonAnswer, Own, Question};
 
 use super::*;
 
@@ -40,8 +40,8 @@ fn a_peer_that_asks_on_is_told_exactly_what_it_lacks_also_where_that_is_on_disk(
     loop {
         let question = Question { stretch, newer_than, own: Own::Versions(known.clone()) };
         let answer = ask(&mut world, &question);
-        let answer = Answer::decode(&mutation::access(&answer).unwrap());
-        let Ok(Answer::Records(records)) = answer else { panic!("{answer:?}") };
+        let answer = ComparisonAnswer::decode(&mutation::access(&answer).unwrap());
+        let Ok(ComparisonAnswer::Records(records)) = answer else { panic!("{answer:?}") };
         for record in records.iter() {
             let (_, record) = record.unwrap();
             assert!(told.insert((token_of(record.key), record.version)), "once");
@@ -62,8 +62,8 @@ fn a_peer_that_has_the_same_is_told_so() {
     for (digest, is_same) in [(digest, true), (Digest::default(), false)] {
         let question = Question { stretch, newer_than: Timestamp::ZERO, own: Own::Digest(digest) };
         let answer = ask(&mut world, &question);
-        let answer = Answer::decode(&mutation::access(&answer).unwrap()).unwrap();
-        assert_eq!(answer == Answer::Same, is_same, "{answer:?}");
+        let answer = ComparisonAnswer::decode(&mutation::access(&answer).unwrap()).unwrap();
+        assert_eq!(answer == ComparisonAnswer::Same, is_same, "{answer:?}");
     }
 }
 
@@ -83,7 +83,9 @@ fn a_peer_is_told_what_was_deleted_and_forgotten() {
     let stretch = Stretch::new(Token::MIN, Token::MAX).unwrap();
     let question = Question { stretch, newer_than: Timestamp::ZERO, own: Own::Versions(known) };
     let answer = ask(&mut world, &question);
-    let Ok(Answer::Records(records)) = Answer::decode(&mutation::access(&answer).unwrap()) else {
+    let Ok(ComparisonAnswer::Records(records)) =
+        ComparisonAnswer::decode(&mutation::access(&answer).unwrap())
+    else {
         panic!("versions are answered with records");
     };
     assert!(records.gone().eq([(gone, version(600))]), "not what may be news, nor what is here");
@@ -98,8 +100,8 @@ fn told(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
         let question = Question { stretch, newer_than: Timestamp(newer_than), own };
         let bytes = ask(world, &question);
         let answer = mutation::access(&bytes).expect("an answer is a mutation");
-        let answer = Answer::decode(&answer);
-        let Ok(Answer::Records(records)) = answer else { panic!("{answer:?}") };
+        let answer = ComparisonAnswer::decode(&answer);
+        let Ok(ComparisonAnswer::Records(records)) = answer else { panic!("{answer:?}") };
         told.push((records.iter().count(), bytes.len()));
         let Some(next) = records.next else { return told };
         first = next;

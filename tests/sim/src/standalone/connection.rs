@@ -9,7 +9,7 @@ use gridkv_cluster::replication::Level;
 use gridkv_core::commands::Command;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::error::Error;
-use gridkv_core::job::{Answer, Job};
+use gridkv_core::job::{Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
@@ -119,7 +119,7 @@ impl Connection {
         &self,
         core: usize,
         job: Box<dyn Job>,
-        answer: Answer<T>,
+        answer: JobResult<T>,
     ) -> Result<T, Error> {
         self.node().letters[core][self.core].push_back(Letter::Job(job));
         answer.await.map_err(|_| Error::Interrupted)?
