@@ -39,7 +39,7 @@ use fastrand::Rng;
 use rustix::io::Errno;
 
 use self::file::File;
-use self::world::{End, World};
+use self::world::{DiskState, End};
 use super::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// Faults and their probabilities, from 0 to 1 for each operation.
@@ -125,7 +125,7 @@ pub struct Image {
 /// A handle to a simulated disk.
 #[derive(Clone)]
 pub struct SimulatedDisk {
-    world: Rc<RefCell<World>>,
+    world: Rc<RefCell<DiskState>>,
     epoch: Cell<u64>,
 }
 
@@ -147,7 +147,7 @@ impl SimulatedDisk {
     #[must_use]
     pub fn from_image(seed: u64, faults: Faults, image: &Image) -> Self {
         let files = image.files.iter().map(|(id, bytes)| (*id, File::new(bytes.clone())));
-        let world = World::new(seed, faults, files.collect());
+        let world = DiskState::new(seed, faults, files.collect());
         Self { world: Rc::new(RefCell::new(world)), epoch: Cell::new(0) }
     }
 
@@ -298,7 +298,7 @@ impl SimulatedDisk {
     }
 
     /// The shared state, if the handle belongs to its epoch.
-    fn live(&self) -> Option<RefMut<'_, World>> {
+    fn live(&self) -> Option<RefMut<'_, DiskState>> {
         let world = self.world.borrow_mut();
         (world.epoch == self.epoch.get()).then_some(world)
     }

@@ -41,7 +41,7 @@ pub(super) enum End {
     Kill,
 }
 
-pub(super) struct World {
+pub(super) struct DiskState {
     pub(super) faults: Faults,
     pub(super) counts: Counts,
     pub(super) files: BTreeMap<FileId, File>,
@@ -61,7 +61,7 @@ pub(super) struct World {
     ended: VecDeque<Completion>,
 }
 
-impl World {
+impl DiskState {
     pub(super) fn new(seed: u64, faults: Faults, files: BTreeMap<FileId, File>) -> Self {
         Self {
             faults,
