@@ -109,7 +109,7 @@ fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
 
 /// An action for the driver.
 #[derive(Clone, Debug)]
-pub enum Output {
+pub enum AntiEntropyOutput {
     /// Ask the peer's shard that owns the token.
     Ask {
         /// Number of the peer.
@@ -221,7 +221,7 @@ pub struct AntiEntropy {
     round: Round,
     rng: Rng,
     stats: Stats,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<AntiEntropyOutput>,
 }
 
 impl AntiEntropy {
@@ -295,7 +295,7 @@ impl AntiEntropy {
 
     /// The next output, oldest first.
     #[must_use]
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<AntiEntropyOutput> {
         self.outputs.pop_front()
     }
 
@@ -437,7 +437,7 @@ impl AntiEntropy {
             };
             for (token, version) in records.gone().filter(is_gone) {
                 probe!(true, "deletions that were forgotten, and lost");
-                self.outputs.push_back(Output::Forget(token, version));
+                self.outputs.push_back(AntiEntropyOutput::Forget(token, version));
             }
         }
         if merging_count == 0 {
@@ -473,7 +473,7 @@ impl AntiEntropy {
             self.stats.record_bytes += archive.len() as u64;
             let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
             record.extend_from_slice(archive);
-            self.outputs.push_back(Output::Merge { ask, record: Rc::new(record) });
+            self.outputs.push_back(AntiEntropyOutput::Merge { ask, record: Rc::new(record) });
         }
     }
 
@@ -549,7 +549,7 @@ impl AntiEntropy {
             // The clock may have been wrong at the start of the round, or now.
             let latest = before(Timestamp::from_wall(now.wall), self.config.drift_max);
             let floor = self.round.floor.min(latest);
-            self.outputs.push_back(Output::Settled(self.round.number, floor));
+            self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
         }
     }
 
@@ -570,12 +570,12 @@ impl AntiEntropy {
             }
         }
         if !filled.is_empty() {
-            self.outputs.push_back(Output::Filled(filled));
+            self.outputs.push_back(AntiEntropyOutput::Filled(filled));
         }
         let mut present = self.sections.iter().filter(|it| it.is_present);
         if is_behind && present.all(|it| it.is_whole(true)) {
             let unsure_count = self.sections.iter().filter(|it| it.is_unsure()).count();
-            self.outputs.push_back(Output::CaughtUp { unsure_count });
+            self.outputs.push_back(AntiEntropyOutput::CaughtUp { unsure_count });
         }
     }
 
@@ -589,7 +589,7 @@ impl AntiEntropy {
         let question = pass.ask(now, versions);
         self.stats.questions += 1;
         self.request += 1;
-        self.outputs.push_back(Output::Ask {
+        self.outputs.push_back(AntiEntropyOutput::Ask {
             to: pass.peer,
             token: question.stretch.first,
             ask: Ask { request: self.request, epoch: pass.since, kind: AskKind::Compare },

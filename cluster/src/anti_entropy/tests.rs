@@ -139,7 +139,7 @@ impl Cluster {
         loop {
             self.own.go_on(self.now, &self.copies[&self.number]);
             let Some(output) = self.own.poll_output() else { return };
-            let mut outputs: VecDeque<Output> = [output].into();
+            let mut outputs: VecDeque<AntiEntropyOutput> = [output].into();
             while let Some(output) = self.own.poll_output() {
                 outputs.push_back(output);
             }
@@ -152,9 +152,9 @@ impl Cluster {
         }
     }
 
-    fn perform(&mut self, output: Output) {
+    fn perform(&mut self, output: AntiEntropyOutput) {
         match output {
-            Output::Ask { to, ask, question, .. } => {
+            AntiEntropyOutput::Ask { to, ask, question, .. } => {
                 let mutation = mutation::access(&question).unwrap();
                 let question = Question::decode(&mutation).unwrap();
                 let answer = answer(&self.copies[&to.0], &question, 100);
@@ -164,12 +164,12 @@ impl Cluster {
                 let answer = mutation::access(&answer).unwrap();
                 self.own.on_reply(self.now, &self.copies[&self.number], (to, reply), Some(&answer));
             }
-            Output::Merge { ask, .. } if self.refuses.is_some() => {
+            AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
                 let reply = Reply { request: ask.request, kind };
                 self.own.on_merged(self.now, reply, self.refuses == Some(true));
             }
-            Output::Merge { ask, record } => {
+            AntiEntropyOutput::Merge { ask, record } => {
                 let record = mutation::access(&record).unwrap();
                 let token = Token(u64::from_be_bytes(record.key.try_into().unwrap()));
                 let own = self.copies.get_mut(&self.number).unwrap().0.entry(token).or_default();
@@ -177,13 +177,13 @@ impl Cluster {
                 let kind = ReplyKind::Written { replaced: false };
                 self.own.on_merged(self.now, Reply { request: ask.request, kind }, true);
             }
-            Output::CaughtUp { .. } => self.is_told_whole = true,
-            Output::Forget(token, version) => {
+            AntiEntropyOutput::CaughtUp { .. } => self.is_told_whole = true,
+            AntiEntropyOutput::Forget(token, version) => {
                 let removed = self.copies.get_mut(&self.number).unwrap().0.remove(&token);
                 assert_eq!(removed, Some(version));
             }
-            Output::Filled(filled) => self.filled.extend(filled),
-            Output::Settled(round, floor) => self.settled.push((round, floor)),
+            AntiEntropyOutput::Filled(filled) => self.filled.extend(filled),
+            AntiEntropyOutput::Settled(round, floor) => self.settled.push((round, floor)),
         }
     }
 
@@ -312,7 +312,7 @@ fn a_peer_that_does_not_answer_is_asked_again_later() {
     let mut cluster =
         Cluster::new(topology(2, 3), &[Copies::default(), copies(10)], Timestamp::ZERO);
     cluster.own.go_on(cluster.now, &cluster.copies[&1]);
-    assert!(matches!(cluster.own.poll_output(), Some(Output::Ask { .. })));
+    assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::Ask { .. })));
     assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + CONFIG.request_timeout * 2));
     cluster.pass_time(CONFIG.request_timeout * 2);
     assert_eq!(cluster.own.stats().failed, 1);

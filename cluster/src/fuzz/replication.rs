@@ -11,8 +11,8 @@ use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::replication::{
-    Applied, Archive, Computed, Config, Context, Coordinator, Level, LogSlice, OpId, Output,
-    Quorums, Records, Replica, ReplicaState, Unready, View, Work,
+    Applied, Archive, Computed, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
+    OpId, Quorums, Records, Replica, ReplicaState, Unready, View, Work,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -317,14 +317,16 @@ impl Rig {
                 count += 1;
                 assert!(count <= 5_000, "one event leads to so much");
                 match output {
-                    Output::Send { ask, .. } => self.requests.push(ask.request),
-                    Output::Record { .. } | Output::Done { .. } => self.ended += 1,
-                    Output::Compute { op, .. } => computes.push_back(op),
-                    Output::Log { sequence, mutation } => {
+                    CoordinatorOutput::Send { ask, .. } => self.requests.push(ask.request),
+                    CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
+                        self.ended += 1
+                    }
+                    CoordinatorOutput::Compute { op, .. } => computes.push_back(op),
+                    CoordinatorOutput::Log { sequence, mutation } => {
                         self.log.push(mutation);
                         assert_eq!(self.log.len() as u64, sequence);
                     }
-                    Output::CatchUp { peer, from } => feeds.push_back((peer, from)),
+                    CoordinatorOutput::CatchUp { peer, from } => feeds.push_back((peer, from)),
                 }
             }
             if let Some((peer, from)) = feeds.pop_front() {

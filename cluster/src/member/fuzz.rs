@@ -90,11 +90,13 @@ impl Rig {
             count += 1;
             assert!(count <= 2_000, "one event leads to so much");
             match output {
-                Output::Ask(_, request) => self.known.note(&request),
-                Output::Answer(via, _) => assert!(self.open.remove(&via), "it is answered once"),
-                Output::Survey(via) => self.surveys.push(via),
-                Output::Installed(topology) => self.known.note_topology(&topology),
-                Output::Keep(_) => {
+                MemberOutput::Ask(_, request) => self.known.note(&request),
+                MemberOutput::Answer(via, _) => {
+                    assert!(self.open.remove(&via), "it is answered once")
+                }
+                MemberOutput::Survey(via) => self.surveys.push(via),
+                MemberOutput::Installed(topology) => self.known.note_topology(&topology),
+                MemberOutput::Keep(_) => {
                     assert!(!self.is_keeping, "one thing is kept at a time");
                     self.is_keeping = true;
                 }

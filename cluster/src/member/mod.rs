@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each machine is drained before the other goes on. The topology, the members that answer and the standing
-//! of this node leave as one [`ClusterState`] whenever one of them has changed; before a [`Output::Survey`] the
+//! of this node leave as one [`ClusterState`] whenever one of them has changed; before a [`MemberOutput::Survey`] the
 //! state says that the node takes no writes. Nodes and the simulator drive the same machine.
 //!
 //! Where nodes prove who they are, each input from another node says who that is. A message in the name
@@ -36,9 +36,11 @@ use self::whereabouts::Whereabouts;
 use crate::identity::Sender;
 use crate::model::{MemberId, NodeId};
 use crate::replication::ReplicaState;
-use crate::swim::{self, Swim};
+use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};
-use crate::topology::agreement::{self, Agreement, Answer, Failure, Request, Survey, Tag, Via};
+use crate::topology::agreement::{
+    self, Agreement, AgreementOutput, Answer, Failure, Request, Survey, Tag, Via,
+};
 use crate::topology::collection::Settled;
 use crate::topology::placement::Placement;
 use crate::topology::slots::Filled;
@@ -66,7 +68,7 @@ const VIA_OWN: Via = Via(0);
 pub enum Input<'a> {
     /// The time of [`Member::poll_timeout`] has come.
     Timeout,
-    /// The bytes of [`Output::Keep`] are on disk.
+    /// The bytes of [`MemberOutput::Keep`] are on disk.
     Kept,
     /// A datagram, without its signature.
     Datagram {
@@ -90,7 +92,7 @@ pub enum Input<'a> {
     Request(Via, Sender, Request),
     /// The answer of the node at this address.
     Answer(SocketAddr, Sender, Answer),
-    /// The answer to [`Output::Survey`], sent after every core has stopped taking writes.
+    /// The answer to [`MemberOutput::Survey`], sent after every core has stopped taking writes.
     Surveyed(Via, Survey),
     /// This node wants a change of the topology.
     ChangeRequest(Tag, Change),
@@ -131,7 +133,7 @@ const HELD_COUNT_MAX: usize = 1_024;
 
 /// An action for the driver; the order matters.
 #[derive(Clone, Debug)]
-pub enum Output {
+pub enum MemberOutput {
     /// Store these bytes durably in place of the last ones, then send [`Input::Kept`]. Outputs that
     /// depend on them come only after that.
     Keep(Vec<u8>),
@@ -230,12 +232,12 @@ pub struct Member {
     whole: BTreeSet<usize>,
     /// Results of the cores that have compared all their copies in the present round of the collection.
     settled: BTreeMap<usize, Settled>,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<MemberOutput>,
     /// Outputs that wait for the disk; `None` while no write is under way.
-    held: Option<VecDeque<Output>>,
+    held: Option<VecDeque<MemberOutput>>,
 }
 
-impl Output {
+impl MemberOutput {
     /// True when the output depends on a write to disk.
     const fn depends_on_disk(&self) -> bool {
         !matches!(
@@ -343,7 +345,7 @@ impl Member {
                 Some(held) if output.depends_on_disk() => held.push_back(output),
                 Some(_) => self.outputs.push_back(output),
                 None => {
-                    self.held = matches!(output, Output::Keep(_)).then(VecDeque::new);
+                    self.held = matches!(output, MemberOutput::Keep(_)).then(VecDeque::new);
                     self.outputs.push_back(output);
                 }
             }
@@ -353,7 +355,7 @@ impl Member {
     /// Releases the outputs that waited for the disk, up to the next write. Of several waiting
     /// writes only the last is done: it contains the others.
     fn on_kept(&mut self) {
-        let is_keep = |output: &Output| matches!(output, Output::Keep(_));
+        let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Keep(_));
         let mut held = self.held.take().expect("something was to be kept");
         if let Some(first) = held.iter().position(is_keep) {
             let last = held.iter().rposition(is_keep).expect("there is a first");
@@ -394,9 +396,9 @@ impl Member {
     }
 
     /// The next output, oldest first.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<MemberOutput> {
         let output = self.outputs.pop_front();
-        if let Some(Output::State(state)) = &output {
+        if let Some(MemberOutput::State(state)) = &output {
             self.told = Some(state.clone());
         }
         output
@@ -518,9 +520,9 @@ impl Member {
         let (mut has_changed, mut has_moved) = (false, false);
         while let Some(output) = self.swim.poll_output() {
             let output = match output {
-                swim::Output::Datagram { to, bytes } => Output::Datagram { to, bytes },
-                swim::Output::Exchange { to, bytes } => Output::Exchange { to, bytes },
-                swim::Output::Changed(member) => {
+                SwimOutput::Datagram { to, bytes } => MemberOutput::Datagram { to, bytes },
+                SwimOutput::Exchange { to, bytes } => MemberOutput::Exchange { to, bytes },
+                SwimOutput::Changed(member) => {
                     has_changed = true;
                     has_moved |= self.hear_of(&member);
                     self.gone.remove(&member.id);
@@ -529,16 +531,16 @@ impl Member {
                     } else {
                         self.silent.entry(member.id).or_insert(now.at);
                     }
-                    Output::Changed(member)
+                    MemberOutput::Changed(member)
                 }
-                swim::Output::Forgotten(member) => {
+                SwimOutput::Forgotten(member) => {
                     has_changed = true;
                     self.forget_address(member);
                     self.gone.insert(member);
-                    Output::Forgotten(member)
+                    MemberOutput::Forgotten(member)
                 }
-                swim::Output::Conflict { address } => Output::Conflict(address),
-                swim::Output::Epoch { from, epoch } => {
+                SwimOutput::Conflict { address } => MemberOutput::Conflict(address),
+                SwimOutput::Epoch { from, epoch } => {
                     self.tell_agreement(now, agreement::Input::Heard(from, Epoch(epoch)));
                     continue;
                 }
@@ -562,34 +564,34 @@ impl Member {
         }
     }
 
-    fn on_agreement(&mut self, now: Now, output: agreement::Output) {
+    fn on_agreement(&mut self, now: Now, output: AgreementOutput) {
         let output = match output {
-            agreement::Output::Keep(bytes) => Output::Keep(bytes),
-            agreement::Output::Ask(to, request) if to == self.agreement.own().member.address => {
+            AgreementOutput::Keep(bytes) => MemberOutput::Keep(bytes),
+            AgreementOutput::Ask(to, request) if to == self.agreement.own().member.address => {
                 return self.to_own.push_back(request);
             }
-            agreement::Output::Ask(to, _) if is_nowhere(to) => return,
-            agreement::Output::Ask(to, request) => Output::Ask(to, request),
-            agreement::Output::Answer(VIA_OWN, answer) => {
+            AgreementOutput::Ask(to, _) if is_nowhere(to) => return,
+            AgreementOutput::Ask(to, request) => MemberOutput::Ask(to, request),
+            AgreementOutput::Answer(VIA_OWN, answer) => {
                 let answer = agreement::Input::Answer(self.agreement.own().member.address, answer);
                 return self.tell_agreement(now, answer);
             }
-            agreement::Output::Answer(via, answer) => Output::Answer(via, answer),
-            agreement::Output::Survey(via) => {
+            AgreementOutput::Answer(via, answer) => MemberOutput::Answer(via, answer),
+            AgreementOutput::Survey(via) => {
                 self.tell_again(now);
-                Output::Survey(via)
+                MemberOutput::Survey(via)
             }
             // The change of standing is reported after all outputs are handled.
-            agreement::Output::Thaw => return,
-            agreement::Output::Install(topology) => return self.install(now, topology),
-            agreement::Output::Done(tag, result) => Output::Done(tag, result),
-            agreement::Output::Left => Output::Left,
-            agreement::Output::Rejected(from, refusal) => {
+            AgreementOutput::Thaw => return,
+            AgreementOutput::Install(topology) => return self.install(now, topology),
+            AgreementOutput::Done(tag, result) => MemberOutput::Done(tag, result),
+            AgreementOutput::Left => MemberOutput::Left,
+            AgreementOutput::Rejected(from, refusal) => {
                 // The node repeats its request; the reason is reported once.
                 if self.told_refusal.replace(refusal) == Some(refusal) {
                     return;
                 }
-                Output::Rejected(from, refusal)
+                MemberOutput::Rejected(from, refusal)
             }
         };
         self.outputs.push_back(output);
@@ -609,11 +611,11 @@ impl Member {
         }
         let placement = Arc::new(Placement::new(&topology));
         let topology = self.place_members(topology);
-        self.outputs.extend(self.agreed.clone().map(Output::Installed));
+        self.outputs.extend(self.agreed.clone().map(MemberOutput::Installed));
         self.tell(now, topology, placement);
         self.new_members = Some(self.others());
         if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
-            self.outputs.push_back(Output::Lost);
+            self.outputs.push_back(MemberOutput::Lost);
         }
     }
 
@@ -657,7 +659,7 @@ impl Member {
         };
         self.unheard_until = unheard_until;
         self.state = Some(state.clone());
-        self.outputs.push_back(Output::State(state));
+        self.outputs.push_back(MemberOutput::State(state));
     }
 
     /// The standing of this node in a topology.

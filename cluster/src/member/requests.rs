@@ -1,6 +1,6 @@
 //! Requests of other nodes about the topology: which of them reach the agreement.
 
-use super::{HELD_COUNT_MAX, Member, Output, VIA_OWN};
+use super::{HELD_COUNT_MAX, Member, MemberOutput, VIA_OWN};
 use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::swim;
@@ -26,7 +26,7 @@ impl Member {
             }
             return self.tell_agreement(now, agreement::Input::Request(via, request));
         };
-        self.outputs.push_back(Output::Answer(via, refusal));
+        self.outputs.push_back(MemberOutput::Answer(via, refusal));
     }
 
     /// True when a newcomer wants to replace a member that is alive.

@@ -133,20 +133,20 @@ impl Net {
         let node = self.nodes.get_mut(&at).unwrap();
         while let Some(output) = node.member.poll_output() {
             let (to, packet) = match output {
-                Output::Datagram { to, bytes } => (to, Packet::Datagram(bytes)),
-                Output::Exchange { to, bytes } => (to, Packet::Exchange(bytes)),
-                Output::Ask(to, request) => (to, Packet::Request(request)),
-                Output::Answer(via, answer) => (node.vias[&via], Packet::Answer(answer)),
-                Output::Keep(bytes) => {
+                MemberOutput::Datagram { to, bytes } => (to, Packet::Datagram(bytes)),
+                MemberOutput::Exchange { to, bytes } => (to, Packet::Exchange(bytes)),
+                MemberOutput::Ask(to, request) => (to, Packet::Request(request)),
+                MemberOutput::Answer(via, answer) => (node.vias[&via], Packet::Answer(answer)),
+                MemberOutput::Keep(bytes) => {
                     node.kept = Some(bytes);
                     has_kept = true;
                     continue;
                 }
-                Output::State(state) => {
+                MemberOutput::State(state) => {
                     node.told.push(Some(state.replica_state));
                     continue;
                 }
-                Output::Survey(via) => {
+                MemberOutput::Survey(via) => {
                     // A node that surveys itself is no member.
                     if via != Via::OWN_SURVEY {
                         node.told.push(None);
@@ -412,9 +412,9 @@ fn nothing_that_depends_on_the_disk_is_done_before_it_is_there() {
 #[test]
 fn of_what_is_to_be_kept_while_the_disk_is_busy_only_the_last_is() {
     let mut net = Net::three();
-    let (now, keep) = (net.now(), |number| Output::Keep(vec![number]));
+    let (now, keep) = (net.now(), |number| MemberOutput::Keep(vec![number]));
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    let done = |number| Output::Done(Tag(number), Ok(Epoch(number)));
+    let done = |number| MemberOutput::Done(Tag(number), Ok(Epoch(number)));
     member.outputs.extend([keep(1), done(1), keep(2), done(2), keep(3), done(3)]);
     member.hold();
     let mut seen = Vec::new();
@@ -530,7 +530,7 @@ fn requests_in_anothers_name_are_refused() {
         let answer = member.poll_output();
         let is_refused = matches!(
             answer,
-            Some(Output::Answer(to, Answer::Rejected(Refusal::Invalid))) if to == via
+            Some(MemberOutput::Answer(to, Answer::Rejected(Refusal::Invalid))) if to == via
         );
         assert!(is_refused, "{answer:?}");
         assert!(member.poll_output().is_none());

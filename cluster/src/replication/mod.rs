@@ -52,7 +52,7 @@ use crate::topology::placement::Placement;
 pub use crate::mutation::Archive;
 
 pub use self::catch_up::Missed;
-pub use self::coordinator::{Config, Coordinator, LogSlice, Output, Stats, op_of};
+pub use self::coordinator::{Config, Coordinator, CoordinatorOutput, LogSlice, Stats, op_of};
 pub use self::op::{Computed, Level, OpId, Outcome, Why, Work};
 pub use self::quorum::Quorums;
 pub use self::replica::{

@@ -45,7 +45,7 @@ pub enum Work {
     Change,
 }
 
-/// The driver's answer to [`Output::Compute`](super::Output::Compute).
+/// The driver's answer to [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
 #[derive(Clone, Debug)]
 pub enum Computed {
     /// Keep the record as it is.

@@ -4,7 +4,7 @@
 //! claims about its earlier run still circulate. But after a copy of a data directory, or a second
 //! start on the same one, two processes live. To find out, this node pings the other address:
 //!
-//! - The other process answers. The one that started later reports [`Output::Conflict`], whatever
+//! - The other process answers. The one that started later reports [`SwimOutput::Conflict`], whatever
 //!   runs the two have reached; the one that started earlier does nothing.
 //! - No answer comes after several tries. If the other process started later, it is gone, and this node
 //!   goes above the other's run to be a member again. If the other started earlier, there is nothing to do.
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 
 use super::member::{Member, State};
 use super::packet::{Body, Packet};
-use super::{Output, Swim};
+use super::{Swim, SwimOutput};
 use crate::time::Instant;
 
 /// Unanswered pings before the other process counts as gone.
@@ -116,7 +116,7 @@ impl Swim {
                 check.next_at = self.now + self.config.seed_retry_max;
                 if other < mine {
                     let address = header.sender.address;
-                    self.outputs.push_back(Output::Conflict { address });
+                    self.outputs.push_back(SwimOutput::Conflict { address });
                 }
                 return;
             }

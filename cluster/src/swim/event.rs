@@ -52,7 +52,7 @@ pub enum Input<'a> {
 
 /// An action for the driver, or news for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum SwimOutput {
     /// Send a datagram.
     Datagram {
         /// Address of the receiver.

@@ -97,11 +97,11 @@ fn whatever_comes(source: &mut Source<'_>) {
             count += 1;
             assert!(count <= 1_000, "one event leads to so much");
             match output {
-                Output::Datagram { bytes, .. } => {
+                SwimOutput::Datagram { bytes, .. } => {
                     assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
                     assert!(packet::parse(&bytes).is_some_and(|it| !it.body.is_exchange()));
                 }
-                Output::Exchange { bytes, .. } => {
+                SwimOutput::Exchange { bytes, .. } => {
                     assert!(packet::parse(&bytes).is_some_and(|it| it.body.is_exchange()));
                 }
                 _ => {}

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use super::member::{Claim, Member, State};
 use super::packet::{Body, Header, Packet, RUN_MAX};
 use super::suspicion::Suspicion;
-use super::{MEMBERS_MAX, Output, Swim, Writer};
+use super::{MEMBERS_MAX, Swim, SwimOutput, Writer};
 use crate::model::MemberId;
 
 /// The way on which a claim arrived.
@@ -119,7 +119,7 @@ impl Swim {
             writer.push(claim);
         }
         self.stats.exchange_out_count += 1;
-        self.outputs.push_back(Output::Exchange { to, bytes: writer.finish() });
+        self.outputs.push_back(SwimOutput::Exchange { to, bytes: writer.finish() });
     }
 
     /// Handles the claims and the header of a packet.
@@ -143,7 +143,7 @@ impl Swim {
         if header.epoch > self.epoch.max(self.epoch_heard) {
             self.epoch_heard = header.epoch;
             let (from, epoch) = (header.sender.address, header.epoch);
-            self.outputs.push_back(Output::Epoch { from, epoch });
+            self.outputs.push_back(SwimOutput::Epoch { from, epoch });
         }
     }
 
@@ -303,7 +303,7 @@ impl Swim {
         if !is_new || way != (Way::List { is_spread: false }) {
             self.rumors.add(*claim);
         }
-        self.outputs.push_back(Output::Changed(member));
+        self.outputs.push_back(SwimOutput::Changed(member));
     }
 
     /// Handles a claim about this node. Returns true when the claim is wrong, so that the sender

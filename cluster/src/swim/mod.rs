@@ -65,7 +65,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use config::{Config, MEMBERS_MAX, Own};
-pub use event::{Input, Output, Stats};
+pub use event::{Input, Stats, SwimOutput};
 pub use member::{Member, State};
 
 use self::member::Claim;
@@ -99,7 +99,7 @@ pub struct Swim {
     health: u32,
     epoch: u64,
     epoch_heard: u64,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<SwimOutput>,
     stats: Stats,
 }
 
@@ -182,7 +182,7 @@ impl Swim {
 
     /// The next output, oldest first.
     #[must_use]
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<SwimOutput> {
         self.outputs.pop_front()
     }
 
@@ -246,7 +246,7 @@ impl Swim {
 
     fn on_forgotten(&mut self, id: MemberId) {
         self.rumors.remove(id);
-        self.outputs.push_back(Output::Forgotten(id));
+        self.outputs.push_back(SwimOutput::Forgotten(id));
     }
 
     /// Parses a packet; `None` if it is damaged, of another cluster, came the wrong way, or names
@@ -376,7 +376,7 @@ impl Swim {
         let bytes = writer.finish();
         self.stats.datagram_out_count += 1;
         self.stats.datagram_out_bytes += bytes.len() as u64;
-        self.outputs.push_back(Output::Datagram { to, bytes });
+        self.outputs.push_back(SwimOutput::Datagram { to, bytes });
     }
 
     /// This node's claim about a member. A suspicion that came from another node keeps that node's

@@ -39,26 +39,26 @@ fn packet(sender: Member, body: Body, claims: &[Member]) -> Vec<u8> {
     writer.finish()
 }
 
-fn outputs(swim: &mut Swim) -> Vec<Output> {
+fn outputs(swim: &mut Swim) -> Vec<SwimOutput> {
     std::iter::from_fn(|| swim.poll_output()).collect()
 }
 
-fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<Output> {
+fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     swim.handle(now, Input::Datagram { from: address(2), sender: Sender::Unproven, bytes });
     outputs(swim)
 }
 
-fn changes(outputs: &[Output]) -> Vec<Member> {
+fn changes(outputs: &[SwimOutput]) -> Vec<Member> {
     let changed = outputs.iter().filter_map(|it| match it {
-        Output::Changed(member) => Some(*member),
+        SwimOutput::Changed(member) => Some(*member),
         _ => None,
     });
     changed.collect()
 }
 
-fn sent(outputs: &[Output]) -> Vec<(SocketAddr, Packet)> {
+fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
     let datagrams = outputs.iter().filter_map(|it| match it {
-        Output::Datagram { to, bytes } => Some((*to, packet::parse(bytes).unwrap())),
+        SwimOutput::Datagram { to, bytes } => Some((*to, packet::parse(bytes).unwrap())),
         _ => None,
     });
     datagrams.collect()
@@ -171,7 +171,7 @@ fn a_request_has_one_reply_and_a_reply_none() {
         let bytes = packet(two, body, &[member(3, State::Alive, 0)]);
         swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
         let outputs = outputs(&mut swim);
-        let replies = outputs.iter().filter(|it| matches!(it, Output::Exchange { .. }));
+        let replies = outputs.iter().filter(|it| matches!(it, SwimOutput::Exchange { .. }));
         assert_eq!(replies.count(), reply_count);
         assert_eq!(sent(&outputs), []);
     }
@@ -189,7 +189,7 @@ fn who_speaks_of_the_dead_as_alive_is_corrected_and_only_he() {
     assert_eq!(answers[0].1.claims.iter().map(|it| it.member).collect::<Vec<_>>(), [three]);
     let request = packet(two, Body::ExchangeRequest, &[]);
     swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &request });
-    let Some(Output::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no reply") };
+    let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no reply") };
     assert_eq!(packet::parse(&bytes).unwrap().claims, [Claim::plain(two)]);
 }
 
@@ -203,7 +203,7 @@ fn the_forgotten_come_back_by_themselves_only() {
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &[dead]));
     let now = AT + SECOND;
     swim.handle(now, Input::Timeout);
-    assert!(outputs(&mut swim).contains(&Output::Forgotten(MemberId(3))));
+    assert!(outputs(&mut swim).contains(&SwimOutput::Forgotten(MemberId(3))));
     let answers = sent(&datagram(&mut swim, now, &packet(two, Body::Gossip, &[three])));
     assert_eq!(answers[0].1.claims[0].member, dead);
     swim.handle(
@@ -274,7 +274,7 @@ fn an_epoch_is_told_once_and_only_if_it_is_newer() {
         };
         let bytes = Writer::new(&header, Body::Gossip, 1_000).finish();
         told.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
-            Output::Epoch { from, epoch } => Some((from, epoch)),
+            SwimOutput::Epoch { from, epoch } => Some((from, epoch)),
             _ => None,
         }));
     }
@@ -375,7 +375,7 @@ fn members_are_bounded_and_the_dead_make_room() {
     datagram(&mut swim, AT, &left);
     let late = member(count + 2_000, State::Alive, 0);
     let outputs = datagram(&mut swim, AT, &packet(late, Body::Gossip, &[]));
-    assert!(outputs.contains(&Output::Forgotten(MemberId(3))));
+    assert!(outputs.contains(&SwimOutput::Forgotten(MemberId(3))));
     assert_eq!(swim.member(late.id), Some(&late));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
 }
@@ -401,7 +401,7 @@ fn a_node_that_is_its_own_seed_is_alone() {
     assert_eq!(outputs(&mut swim), []);
     // The node's own packet comes back from another address of its own.
     swim.handle(AT, Input::Join(&[address(5)]));
-    let Some(Output::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no request") };
+    let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no request") };
     swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
     assert_eq!(outputs(&mut swim), []);
     assert_eq!(swim.members().count(), 1);

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
-use gridkv_cluster::member::{ClusterState, Input, Member, Output};
+use gridkv_cluster::member::{ClusterState, Input, Member, MemberOutput};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Survey, Tag, Via};
 use gridkv_cluster::topology::collection::Settled;
@@ -236,54 +236,54 @@ impl Control {
     fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
-                Output::Keep(bytes) => self.state_writer.keep(context.node, bytes),
-                Output::Datagram { to, bytes } => {
+                MemberOutput::Keep(bytes) => self.state_writer.keep(context.node, bytes),
+                MemberOutput::Datagram { to, bytes } => {
                     let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
                 }
-                Output::Exchange { to, bytes } => {
+                MemberOutput::Exchange { to, bytes } => {
                     let link = context.links.dial(Target::anybody_at(to));
                     context.links.push(link, Kind::Exchange, bytes);
                 }
-                Output::Ask(to, request) => {
+                MemberOutput::Ask(to, request) => {
                     let link = context.links.dial(Target::anybody_at(to));
                     let request = body::tagged(body::ASK, &request.encode());
                     context.links.push(link, Kind::Agreement, request);
                 }
-                Output::Answer(via, answer) => {
+                MemberOutput::Answer(via, answer) => {
                     let Some(link) = self.vias.remove(&via) else { continue };
                     let answer = body::tagged(body::ANSWER, &answer.encode());
                     context.links.push(link, Kind::Agreement, answer);
                 }
-                Output::Survey(via) => super::calls::survey(context.node, context.core, via),
-                Output::State(state) => self.on_state(context.node, state),
-                Output::Done(tag, result) => {
+                MemberOutput::Survey(via) => super::calls::survey(context.node, context.core, via),
+                MemberOutput::State(state) => self.on_state(context.node, state),
+                MemberOutput::Done(tag, result) => {
                     if let Some(callback) = self.wishers.remove(&tag) {
                         callback(result);
                     }
                 }
-                Output::Installed(topology) => self.on_installed(context, topology),
-                Output::Lost => tracing::warn!(
+                MemberOutput::Installed(topology) => self.on_installed(context, topology),
+                MemberOutput::Lost => tracing::warn!(
                     "this node has another store than the cluster knows: it fetches what it may lack \
                      from the others, and is counted for reads and votes again key by key"
                 ),
-                Output::Changed(member) => {
+                MemberOutput::Changed(member) => {
                     self.tell_change(context.node, &member);
                     if self.member.needs_seeds() {
                         self.seeds.seek(context.now.at);
                     }
                 }
-                Output::Forgotten(member) => {
+                MemberOutput::Forgotten(member) => {
                     tracing::info!(%member, "a member that was gone for long is forgotten");
                 }
-                Output::Rejected(from, refusal) => {
+                MemberOutput::Rejected(from, refusal) => {
                     tracing::warn!(%from, %refusal, "this node is not let into the cluster");
                 }
-                Output::Left => {
+                MemberOutput::Left => {
                     tracing::info!("this node has left the cluster: others have what it kept");
                     context.node.stop_for_leaving();
                 }
-                Output::Conflict(address) => {
+                MemberOutput::Conflict(address) => {
                     tracing::error!(
                         %address,
                         "another process with this node's identity is running there: stopping. Two \

@@ -1,7 +1,7 @@
 //! Carries out the outputs of a core's machine.
 
 use gridkv_cluster::{NodeId, Now};
-use gridkv_core::replication::{Output, Replication};
+use gridkv_core::replication::{Replication, ReplicationOutput};
 use gridkv_core::shards::Shards;
 
 use super::control;
@@ -49,40 +49,42 @@ impl Runtime {
 
     /// Carries out one output. Returns a message that could not be sent, which the machine is told
     /// after all outputs.
-    pub(crate) fn perform(&mut self, output: Output) -> Option<Undelivered> {
+    pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
         let cluster = self.state.cluster.as_mut().expect("the node is in a cluster");
         match output {
-            Output::Ask { to, ask, mutation } => {
+            ReplicationOutput::Ask { to, ask, mutation } => {
                 let is_sent = cluster.links.send(to, ask, &mutation);
                 return (!is_sent).then_some(Undelivered::To(to.node));
             }
-            Output::Command { to, id, entry } => {
+            ReplicationOutput::Command { to, id, entry } => {
                 let is_sent = cluster.links.send_command(to, &entry);
                 return (!is_sent).then_some(Undelivered::Command(id));
             }
-            Output::Answer { link, reply, record } => {
+            ReplicationOutput::Answer { link, reply, record } => {
                 cluster.links.reply(link, reply, record.as_deref().unwrap_or_default());
             }
-            Output::CommandReply { link, entry } => cluster.links.reply_command(link, &entry),
-            Output::Traced(span) => self.note_span(&span),
-            Output::Filled(filled) => {
+            ReplicationOutput::CommandReply { link, entry } => {
+                cluster.links.reply_command(link, &entry)
+            }
+            ReplicationOutput::Traced(span) => self.note_span(&span),
+            ReplicationOutput::Filled(filled) => {
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, |core| core.on_filled(filled));
             }
-            Output::Settled(settled) => {
+            ReplicationOutput::Settled(settled) => {
                 let (core, core_count) = (self.state.id, self.state.node.ports.len());
                 let told =
                     move |control: &mut Self| control.on_settled((core, core_count), settled);
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, told);
             }
-            Output::DataLossSuspected(store) => {
+            ReplicationOutput::DataLossSuspected(store) => {
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, move |core| {
                     core.on_data_loss_suspected(store)
                 });
             }
-            Output::CaughtUp { unsure_count } => {
+            ReplicationOutput::CaughtUp { unsure_count } => {
                 if unsure_count > 0 {
                     tracing::warn!(
                         parts = unsure_count,

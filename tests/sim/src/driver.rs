@@ -27,7 +27,7 @@ use gridkv_core::error::Error;
 use gridkv_core::forward;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
-use gridkv_core::replication::{Output, Place, Replication, ReplicationSetup};
+use gridkv_core::replication::{Place, Replication, ReplicationOutput, ReplicationSetup};
 use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
@@ -538,19 +538,23 @@ impl Core {
                 _ => unreachable!("replicated keys change one by one"),
             };
             let effect = match output {
-                Output::Ask { to, ask, mutation } => Effect::Ask { to: peer(to), ask, mutation },
-                Output::Answer { link, reply, record } => {
+                ReplicationOutput::Ask { to, ask, mutation } => {
+                    Effect::Ask { to: peer(to), ask, mutation }
+                }
+                ReplicationOutput::Answer { link, reply, record } => {
                     Effect::Answer { link: link.0, reply, record }
                 }
-                Output::Command { to, id, entry } => Effect::Command { to: peer(to), id, entry },
-                Output::CommandReply { link, entry } => {
+                ReplicationOutput::Command { to, id, entry } => {
+                    Effect::Command { to: peer(to), id, entry }
+                }
+                ReplicationOutput::CommandReply { link, entry } => {
                     Effect::CommandReply { link: link.0, entry }
                 }
-                Output::CaughtUp { .. } => Effect::CaughtUp,
-                Output::Filled(filled) => Effect::Filled(filled),
-                Output::Settled(settled) => Effect::Settled(settled),
-                Output::DataLossSuspected(store) => Effect::DataLossSuspected(store),
-                Output::Traced(_) => continue,
+                ReplicationOutput::CaughtUp { .. } => Effect::CaughtUp,
+                ReplicationOutput::Filled(filled) => Effect::Filled(filled),
+                ReplicationOutput::Settled(settled) => Effect::Settled(settled),
+                ReplicationOutput::DataLossSuspected(store) => Effect::DataLossSuspected(store),
+                ReplicationOutput::Traced(_) => continue,
             };
             self.effects.push_back(effect);
         }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
-use gridkv_cluster::member::{self, Member};
+use gridkv_cluster::member::{self, Member, MemberOutput};
 use gridkv_cluster::replication::{Config, Level, Missed, ReplicaState};
 use gridkv_cluster::topology::agreement::{Request, Survey, Tag, Via};
 use gridkv_cluster::topology::placement::Placement;
@@ -330,41 +330,41 @@ impl Process {
     fn drain_member(&mut self, now: Now) {
         while let Some(output) = self.member.poll_output() {
             let effect = match output {
-                member::Output::Keep(bytes) => Effect::Keep(bytes),
-                member::Output::Datagram { to, bytes } => Effect::Datagram { to, bytes },
-                member::Output::Exchange { to, bytes } => Effect::Exchange { to, bytes },
-                member::Output::Ask(to, request) => Effect::Request { to, bytes: request.encode() },
-                member::Output::Answer(via, answer) => {
+                MemberOutput::Keep(bytes) => Effect::Keep(bytes),
+                MemberOutput::Datagram { to, bytes } => Effect::Datagram { to, bytes },
+                MemberOutput::Exchange { to, bytes } => Effect::Exchange { to, bytes },
+                MemberOutput::Ask(to, request) => Effect::Request { to, bytes: request.encode() },
+                MemberOutput::Answer(via, answer) => {
                     let to = self.vias.remove(&via).expect("a request has one answer");
                     Effect::Answer { to, bytes: answer.encode() }
                 }
-                member::Output::Survey(via) => {
+                MemberOutput::Survey(via) => {
                     let number = self.surveys.len();
                     let survey = Survey { is_empty: true, latest: 0 };
                     self.surveys.push(Surveyed { via, left: self.cores.len(), survey });
                     self.post_to_all(now, &|| Item::Survey(number));
                     continue;
                 }
-                member::Output::State(state) => {
+                MemberOutput::State(state) => {
                     self.post_to_all(now, &|| Item::State(Box::new(state.clone())));
                     continue;
                 }
-                member::Output::Installed(topology) => Effect::Installed((*topology).clone()),
-                member::Output::Done(tag, _) if self.orders.remove(&tag) => continue,
-                member::Output::Done(tag, result) => {
+                MemberOutput::Installed(topology) => Effect::Installed((*topology).clone()),
+                MemberOutput::Done(tag, _) if self.orders.remove(&tag) => continue,
+                MemberOutput::Done(tag, result) => {
                     let asked = self.flushes.remove(&tag).expect("a flush ends once");
                     Effect::Flushed { asked, result }
                 }
-                member::Output::Rejected(_, Refusal::Outdated) => Effect::Outdated,
-                member::Output::Left => {
+                MemberOutput::Rejected(_, Refusal::Outdated) => Effect::Outdated,
+                MemberOutput::Left => {
                     self.has_left = true;
                     continue;
                 }
-                member::Output::Changed(_)
-                | member::Output::Forgotten(_)
-                | member::Output::Lost
-                | member::Output::Conflict(_)
-                | member::Output::Rejected(..) => continue,
+                MemberOutput::Changed(_)
+                | MemberOutput::Forgotten(_)
+                | MemberOutput::Lost
+                | MemberOutput::Conflict(_)
+                | MemberOutput::Rejected(..) => continue,
             };
             self.effects.push(effect);
         }

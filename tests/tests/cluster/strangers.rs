@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use gridkv_cluster::WallTime;
 use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
-use gridkv_cluster::swim::{self, Input, Output, Swim};
+use gridkv_cluster::swim::{self, Input, Swim, SwimOutput};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, bulk, ok};
@@ -119,7 +119,7 @@ fn member_that_lies_stops_no_other() {
     for _ in 0..10 {
         swim.handle(now, Input::DuplicateIdentity(victim));
         while let Some(output) = swim.poll_output() {
-            if let Output::Datagram { to, bytes } = output {
+            if let SwimOutput::Datagram { to, bytes } = output {
                 socket.send_to(&seal.seal(&liar, wall(), &bytes), to).unwrap();
             }
         }

@@ -14,7 +14,7 @@ use super::super::round::{Phase, Round, RoundProgress};
 use super::AGAIN;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
-use super::{Archive, Coordinator, Output, reachable, request_of, status_of};
+use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
@@ -319,7 +319,11 @@ impl Coordinator {
                 }
                 Some(Entry::Change(_, ChangeKind::Driver)) => {
                     let record = computing.record.clone();
-                    self.outputs.push_back(Output::Compute { op, record, version: ballot });
+                    self.outputs.push_back(CoordinatorOutput::Compute {
+                        op,
+                        record,
+                        version: ballot,
+                    });
                     let before = self.computing.insert(op, computing);
                     assert!(before.is_none(), "the driver is asked for one thing at a time");
                     return;
@@ -331,7 +335,7 @@ impl Coordinator {
         self.conclude(now, computing);
     }
 
-    /// Takes the result of [`Output::Compute`] from the driver.
+    /// Takes the result of [`CoordinatorOutput::Compute`] from the driver.
     pub fn computed(&mut self, now: Now, op: OpId, computed: Computed) {
         self.assert_drained();
         let mut computing = self.computing.remove(&op).expect("the driver was asked");
@@ -404,7 +408,7 @@ impl Coordinator {
             let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };
             match (kind, self.reads.remove(op)) {
                 (ChangeKind::Read, Some(record)) => {
-                    self.outputs.push_back(Output::Record { op: *op, record });
+                    self.outputs.push_back(CoordinatorOutput::Record { op: *op, record });
                 }
                 (ChangeKind::Read, None) => unreachable!("what a read sees was noted"),
                 (ChangeKind::Driver | ChangeKind::Put { .. }, _) => {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use super::super::op::{Common, OpId, Outcome, Why};
 use super::ops::{Entry, Waiting};
-use super::{Coordinator, Output, View, request_of};
+use super::{Coordinator, CoordinatorOutput, View, request_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::{Instant, Now, WallTime};
 use crate::topology::Member;
@@ -175,6 +175,6 @@ impl Coordinator {
         self.skew.mark(id, now.at);
         let ask = Ask { request: request_of(id, 0), epoch: view.epoch(), kind: AskKind::Clock };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
-        self.outputs.push_back(Output::Send { to, ask, mutation });
+        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
     }
 }

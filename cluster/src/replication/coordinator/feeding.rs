@@ -6,7 +6,7 @@ use rkyv::util::AlignedVec;
 
 use super::super::catch_up::BATCH_COUNT;
 use super::ops::Entry;
-use super::{Coordinator, OpId, Output, View, request_of};
+use super::{Coordinator, CoordinatorOutput, OpId, View, request_of};
 use crate::model::NodeId;
 use crate::mutation;
 use crate::time::Now;
@@ -42,11 +42,11 @@ impl Coordinator {
         {
             // A batch counts as under way while the driver reads it.
             self.catch_up.started(now.at, peer, (from, 0, false), 1);
-            self.outputs.push_back(Output::CatchUp { peer, from });
+            self.outputs.push_back(CoordinatorOutput::CatchUp { peer, from });
         }
     }
 
-    /// Takes the part of the log that [`Output::CatchUp`] asked for, and sends it to the peer.
+    /// Takes the part of the log that [`CoordinatorOutput::CatchUp`] asked for, and sends it to the peer.
     pub fn on_log_read(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
         self.assert_drained();
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
@@ -73,7 +73,7 @@ impl Coordinator {
             self.stats.caught_up += 1;
             let ask = Ask { request: request_of(id, 0), epoch, kind: AskKind::Repair };
             let (to, mutation) = ([peer].into_iter().collect(), Rc::new(entry.clone()));
-            self.outputs.push_back(Output::Send { to, ask, mutation });
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
         }
         self.end_event();
     }

@@ -79,7 +79,7 @@ pub struct Config {
 
 /// An action for the driver.
 #[derive(Clone, Debug)]
-pub enum Output {
+pub enum CoordinatorOutput {
     /// Send a request to each of these nodes.
     Send {
         /// The receivers; this node may be one of them.
@@ -102,9 +102,9 @@ pub enum Output {
     Compute {
         /// The change that needs the new record.
         op: OpId,
-        /// As for [`Output::Record`].
+        /// As for [`CoordinatorOutput::Record`].
         record: Option<Archive>,
-        /// The version of the result, as far as it is known: [`Output::Done`] has the final one.
+        /// The version of the result, as far as it is known: [`CoordinatorOutput::Done`] has the final one.
         version: Version,
     },
     /// Append this entry to the sync log under this sequence number.
@@ -193,7 +193,7 @@ pub struct Coordinator {
     clocks: Clocks,
     next_sequence: u64,
     stats: Stats,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<CoordinatorOutput>,
 }
 
 impl Coordinator {
@@ -285,7 +285,7 @@ impl Coordinator {
     }
 
     /// Moves all outputs to the end of `into`, in order.
-    pub fn take_outputs(&mut self, into: &mut VecDeque<Output>) {
+    pub fn take_outputs(&mut self, into: &mut VecDeque<CoordinatorOutput>) {
         if into.is_empty() {
             std::mem::swap(into, &mut self.outputs);
         } else {
@@ -295,7 +295,7 @@ impl Coordinator {
 
     /// The next output, oldest first.
     #[must_use]
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<CoordinatorOutput> {
         self.outputs.pop_front()
     }
 
@@ -441,7 +441,7 @@ impl Coordinator {
             }
         }
         if !to.is_empty() {
-            self.outputs.push_back(Output::Send { to, ask, mutation });
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
         }
     }
 
@@ -580,7 +580,7 @@ impl Coordinator {
     fn log(&mut self, mutation: Archive) -> u64 {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        self.outputs.push_back(Output::Log { sequence, mutation });
+        self.outputs.push_back(CoordinatorOutput::Log { sequence, mutation });
         sequence
     }
 
@@ -596,7 +596,7 @@ impl Coordinator {
             Outcome::NotApplied(_) => self.stats.not_applied += 1,
             Outcome::Unknown(_) => self.stats.unknown += 1,
         }
-        self.outputs.push_back(Output::Done { op: id, outcome });
+        self.outputs.push_back(CoordinatorOutput::Done { op: id, outcome });
     }
 }
 

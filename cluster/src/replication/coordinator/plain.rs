@@ -10,7 +10,7 @@ use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
-use super::{AGAIN, Archive, Coordinator, Output, request_of, status_of};
+use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, request_of, status_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
@@ -162,7 +162,7 @@ impl Coordinator {
             }
             Ok(_) => {
                 let record = expiry::judged(record, now.wall);
-                self.outputs.push_back(Output::Record { op: id, record });
+                self.outputs.push_back(CoordinatorOutput::Record { op: id, record });
             }
         }
         true

@@ -13,7 +13,7 @@ use super::super::account::{Account, Charge};
 use super::super::op::{OpId, ReplicaCopy, Status, Targets};
 use super::super::read::{QuorumRead, ReadProgress};
 use super::super::{Archive, expiry};
-use super::{Coordinator, Output, status_of};
+use super::{Coordinator, CoordinatorOutput, status_of};
 use crate::model::NodeId;
 use crate::mutation::{self, Mutation};
 use crate::time::{Instant, Now};
@@ -148,6 +148,6 @@ impl Coordinator {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.repairs += to.len() as u64;
         let ask = Ask { request: 0, epoch: read.targets.since(), kind: AskKind::Repair };
-        self.outputs.push_back(Output::Send { to, ask, mutation });
+        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
     }
 }

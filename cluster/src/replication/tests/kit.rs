@@ -184,18 +184,18 @@ impl Cluster {
             outputs.extend(std::iter::from_fn(|| node.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                Output::Send { to, ask, mutation } => {
+                CoordinatorOutput::Send { to, ask, mutation } => {
                     for to in to {
                         let sent = Sent::Ask(ask, Rc::clone(&mutation));
                         self.wire.push_back((at, to, sent));
                     }
                 }
-                Output::Record { op, record } => {
+                CoordinatorOutput::Record { op, record } => {
                     let value = record.and_then(|it| value(&it));
                     let before = self.ends.insert((at, op), End::Value(value));
                     assert_eq!(before, None, "an operation ends once");
                 }
-                Output::Compute { op, record, .. } => {
+                CoordinatorOutput::Compute { op, record, .. } => {
                     let before = record.and_then(|it| value(&it)).unwrap_or_default();
                     let number: u64 = String::from_utf8(before).unwrap().parse().unwrap_or(0);
                     let value = Some((number + 1).to_string().into_bytes());
@@ -204,11 +204,11 @@ impl Cluster {
                     let computed = if self.keeps { Computed::Keep } else { put };
                     node.coordinator.computed(now, op, computed);
                 }
-                Output::Log { sequence, mutation } => {
+                CoordinatorOutput::Log { sequence, mutation } => {
                     node.log.push(mutation);
                     assert_eq!(node.log.len() as u64, sequence);
                 }
-                Output::CatchUp { peer, from } => {
+                CoordinatorOutput::CatchUp { peer, from } => {
                     let from = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> = node.log[from..]
                         .iter()
@@ -220,7 +220,7 @@ impl Cluster {
                     let slice = LogSlice { entries, next: end as u64 + 1, lost_count: 0, is_last };
                     node.coordinator.on_log_read(now, peer, &slice);
                 }
-                Output::Done { op, outcome } => {
+                CoordinatorOutput::Done { op, outcome } => {
                     let before = self.ends.insert((at, op), End::Done(outcome));
                     assert_eq!(before, None, "an operation ends once");
                 }

@@ -127,17 +127,17 @@ impl Script {
             outputs.extend(std::iter::from_fn(|| self.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                Output::Send { to, ask, .. } if ask.kind == AskKind::Clock => {
+                CoordinatorOutput::Send { to, ask, .. } if ask.kind == AskKind::Clock => {
                     self.clocks_asked.extend(to.iter().map(|node| (*node, ask.request)));
                 }
-                Output::Send { to, ask, mutation } => {
+                CoordinatorOutput::Send { to, ask, mutation } => {
                     self.asked.push((to.to_vec(), ask, mutation));
                 }
-                Output::Record { op, record } => {
+                CoordinatorOutput::Record { op, record } => {
                     self.records.extend(record.clone().map(|record| (op, record)));
                     self.ends.insert(op, End::Value(record.and_then(|it| value(&it))));
                 }
-                Output::Compute { op, record, .. } => {
+                CoordinatorOutput::Compute { op, record, .. } => {
                     let mut bytes = record.and_then(|it| value(&it)).unwrap_or_default();
                     let (key, letter) = &self.letters[&op];
                     bytes.extend_from_slice(letter.as_bytes());
@@ -145,8 +145,8 @@ impl Script {
                     let computed = Computed::Put(Draft::new(key, Some(&bytes), None));
                     self.coordinator.computed(now, op, computed);
                 }
-                Output::Log { mutation, .. } => self.logged.push(mutation),
-                Output::CatchUp { peer, from } => {
+                CoordinatorOutput::Log { mutation, .. } => self.logged.push(mutation),
+                CoordinatorOutput::CatchUp { peer, from } => {
                     let at = usize::try_from(from).unwrap() - 1;
                     let entries: Vec<_> =
                         self.logged[at..].iter().take(LogSlice::COUNT_MAX).collect();
@@ -156,7 +156,7 @@ impl Script {
                     let slice = LogSlice { entries, next, lost_count: 0, is_last };
                     self.coordinator.on_log_read(now, peer, &slice);
                 }
-                Output::Done { op, outcome } => {
+                CoordinatorOutput::Done { op, outcome } => {
                     self.ends.insert(op, End::Done(outcome));
                 }
             }

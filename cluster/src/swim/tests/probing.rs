@@ -167,7 +167,7 @@ fn one_of_the_dead_that_answers_again_is_asked_for_all_it_knows() {
     let back = member(2, State::Alive, 1);
     let outputs = datagram(&mut swim, now, &packet(back, Body::Ack { nonce }, &[]));
     assert_eq!(changes(&outputs), [back]);
-    let requests = outputs.iter().filter(|it| matches!(it, Output::Exchange { .. }));
+    let requests = outputs.iter().filter(|it| matches!(it, SwimOutput::Exchange { .. }));
     assert_eq!(requests.count(), 1);
 }
 

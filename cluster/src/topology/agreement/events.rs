@@ -29,7 +29,7 @@ pub enum Input {
     Request(Via, Request),
     /// The node at this address answers.
     Answer(SocketAddr, Answer),
-    /// The answer to [`Output::Survey`].
+    /// The answer to [`AgreementOutput::Survey`].
     Surveyed(Via, Survey),
     /// This node wants a change, and waits for the result.
     ChangeRequest(Tag, Change),
@@ -74,14 +74,14 @@ pub struct Survey {
 
 /// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum AgreementOutput {
     /// Store these bytes durably before executing any later output.
     Keep(Vec<u8>),
     /// Send a request to the node at this address, which may be this node.
     Ask(SocketAddr, Request),
     /// Send an answer.
     Answer(Via, Answer),
-    /// Take no writes until [`Output::Thaw`] or [`Output::Install`], and report the node's data.
+    /// Take no writes until [`AgreementOutput::Thaw`] or [`AgreementOutput::Install`], and report the node's data.
     Survey(Via),
     /// Take writes again.
     Thaw,

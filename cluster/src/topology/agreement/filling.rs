@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Agreement, Output, Request};
+use super::{Agreement, AgreementOutput, Request};
 use crate::model::NodeId;
 use crate::time::Instant;
 use crate::topology::Change;
@@ -27,7 +27,7 @@ impl Agreement {
         let own = self.own.member.id;
         let news = self.gather(now, filled.into_iter().map(|it| (own, it)).collect());
         if let Some(to) = self.gatherer().filter(|_| !news.is_empty()) {
-            self.outputs.push_back(Output::Ask(to, Request::Filled(news)));
+            self.outputs.push_back(AgreementOutput::Ask(to, Request::Filled(news)));
         }
     }
 

@@ -308,18 +308,21 @@ impl Rig {
             count += 1;
             assert!(count <= 1_000, "one event leads to so much");
             match output {
-                Output::Keep(bytes) => self.kept = Some(bytes),
-                Output::Ask(_, request) => {
+                AgreementOutput::Keep(bytes) => self.kept = Some(bytes),
+                AgreementOutput::Ask(_, request) => {
                     assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
                     self.known.note(&request);
                 }
-                Output::Answer(via, answer) => {
+                AgreementOutput::Answer(via, answer) => {
                     assert!(self.open.remove(&via), "a request has one answer");
                     assert_eq!(Answer::decode(&answer.encode()).as_ref(), Ok(&answer));
                 }
-                Output::Survey(via) => self.surveys.push(via),
-                Output::Install(topology) => self.known.note_topology(&topology),
-                Output::Thaw | Output::Done(..) | Output::Rejected(..) | Output::Left => {}
+                AgreementOutput::Survey(via) => self.surveys.push(via),
+                AgreementOutput::Install(topology) => self.known.note_topology(&topology),
+                AgreementOutput::Thaw
+                | AgreementOutput::Done(..)
+                | AgreementOutput::Rejected(..)
+                | AgreementOutput::Left => {}
             }
         }
         // Only requests that wait for a survey stay open, and their number is bounded.

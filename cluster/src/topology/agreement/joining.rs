@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::news::{News, Stamp};
 use super::request::{Answer, Request};
 use super::{
-    ASK, Agreement, ChangeRequest, LISTEN, LOOK_COUNT, Output, Survey, Via, first_topology,
+    ASK, Agreement, AgreementOutput, ChangeRequest, LISTEN, LOOK_COUNT, Survey, Via, first_topology,
 };
 use crate::model::{MemberId, Timestamp};
 use crate::time::Instant;
@@ -98,13 +98,13 @@ impl Agreement {
         }
         self.note_live(from);
         self.heard = Some((from, epoch, now + ASK));
-        self.outputs.push_back(Output::Ask(from, Request::Ask(self.stamp)));
+        self.outputs.push_back(AgreementOutput::Ask(from, Request::Ask(self.stamp)));
     }
 
     /// Notes that a cluster of this name lives, so that this node forms none.
     pub(super) fn note_live(&mut self, from: SocketAddr) {
         if self.listening.take().is_some() {
-            self.outputs.push_back(Output::Rejected(from, Refusal::ClusterLives));
+            self.outputs.push_back(AgreementOutput::Rejected(from, Refusal::ClusterLives));
         }
     }
 
@@ -130,7 +130,7 @@ impl Agreement {
         let is_new = self.kept.current.as_ref().is_none_or(|current| self.is_new_to(current));
         if is_new && self.holds.is_none() {
             // The survey is repeated, in case it was lost.
-            self.outputs.push_back(Output::Survey(Via::OWN_SURVEY));
+            self.outputs.push_back(AgreementOutput::Survey(Via::OWN_SURVEY));
             self.ask_at = Some(now + ASK);
             return;
         }
@@ -154,7 +154,7 @@ impl Agreement {
             let is_empty = self.is_empty_newcomer();
             let replaces = self.own.replaces.clone();
             let request = Request::Join { member, cluster, is_empty, replaces };
-            self.outputs.push_back(Output::Ask(*address, request));
+            self.outputs.push_back(AgreementOutput::Ask(*address, request));
         }
         self.asked_count += 1;
         self.ask_at = Some(now + ASK);
@@ -173,7 +173,7 @@ impl Agreement {
         let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
         others.retain(|address| *address != self.own.member.address);
         if let Some(address) = others.get(self.asked_count % others.len().max(1)) {
-            self.outputs.push_back(Output::Ask(*address, Request::Ask(self.stamp)));
+            self.outputs.push_back(AgreementOutput::Ask(*address, Request::Ask(self.stamp)));
         }
         self.asked_count += 1;
         self.heard = Some((from, epoch, now + ASK));

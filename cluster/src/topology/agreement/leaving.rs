@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use super::news::{News, Stamp};
-use super::{ASK, Agreement, Output, Request};
+use super::{ASK, Agreement, AgreementOutput, Request};
 use crate::time::Instant;
 use crate::topology::Topology;
 
@@ -21,7 +21,7 @@ impl Agreement {
         if is_needed && !after.revoked.contains(&self.own.member.key) {
             self.hand_over_at = Some(now);
         } else {
-            self.outputs.push_back(Output::Left);
+            self.outputs.push_back(AgreementOutput::Left);
         }
     }
 
@@ -30,8 +30,8 @@ impl Agreement {
         let current = self.kept.current.as_ref().expect("a former member has a topology");
         for voter in current.voters().filter_map(|node| current.by_node(node)) {
             let (to, news) = (self.address_of(voter), News::Whole(Box::new(current.clone())));
-            self.outputs.push_back(Output::Ask(to, Request::Tell(news)));
-            self.outputs.push_back(Output::Ask(to, Request::Ask(Stamp::NONE)));
+            self.outputs.push_back(AgreementOutput::Ask(to, Request::Tell(news)));
+            self.outputs.push_back(AgreementOutput::Ask(to, Request::Ask(Stamp::NONE)));
         }
         self.hand_over_at = Some(now + ASK);
     }
@@ -43,7 +43,7 @@ impl Agreement {
             && topology.members.iter().any(|member| self.address_of(member) == from);
         if is_known {
             self.hand_over_at = None;
-            self.outputs.push_back(Output::Left);
+            self.outputs.push_back(AgreementOutput::Left);
         }
     }
 }

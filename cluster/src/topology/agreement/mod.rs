@@ -16,7 +16,7 @@
 //! # Changes that remove everything
 //!
 //! All members are asked to take no writes and to report the latest timestamps of their clocks
-//! ([`Output::Survey`]): the removal lies above all of them. A member accepts such a change only at
+//! ([`AgreementOutput::Survey`]): the removal lies above all of them. A member accepts such a change only at
 //! the ballot for which it has stopped, and only if it has taken no writes since. Then it takes
 //! none until the epoch is decided. So no older record survives the removal. An attempt that finds
 //! such a change accepted, and has to complete it, stops the members again; the member that wanted
@@ -37,7 +37,7 @@
 //!
 //! # Invariants
 //!
-//! - [`Output::Keep`] comes before every answer that depends on it.
+//! - [`AgreementOutput::Keep`] comes before every answer that depends on it.
 //! - A topology is current only if it was decided.
 //! - A wish is refused only if it will never take effect. Once votes for it were requested, its
 //!   result is unknown until a topology is decided for that epoch.
@@ -72,7 +72,7 @@ use crate::model::MemberId;
 use crate::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, kept_of, kept_token_secret, kept_version};
-pub use self::events::{Failure, Input, Output, Survey, Tag, Via};
+pub use self::events::{AgreementOutput, Failure, Input, Survey, Tag, Via};
 pub use self::request::{Answer, Request};
 
 /// Time for which a node that may form a cluster listens for an existing one of this name. If a
@@ -200,7 +200,7 @@ pub struct Agreement {
     asked_count: usize,
     rejected: BTreeMap<MemberId, Refusal>,
     prepares: BTreeMap<Via, (Stamp, Ballot)>,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<AgreementOutput>,
 }
 
 impl Agreement {
@@ -221,11 +221,11 @@ impl Agreement {
         let mut outputs = VecDeque::new();
         if kept.current.is_none() && own.forming == Forming::AtOnce {
             kept.install(&first_topology(&own, cluster));
-            outputs.push_back(Output::Keep(kept.encode()));
+            outputs.push_back(AgreementOutput::Keep(kept.encode()));
         }
         let is_listening = kept.current.is_none() && own.forming == Forming::Unheard;
         if let Some(current) = &kept.current {
-            outputs.push_back(Output::Install(current.clone()));
+            outputs.push_back(AgreementOutput::Install(current.clone()));
         }
         let mut machine = Self {
             own,
@@ -327,7 +327,7 @@ impl Agreement {
 
     /// The next output, oldest first.
     #[must_use]
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<AgreementOutput> {
         self.outputs.pop_front()
     }
 
@@ -371,7 +371,7 @@ impl Agreement {
                 }
                 self.freeze_on(now);
                 self.prepares.insert(via, (base, ballot));
-                self.outputs.push_back(Output::Survey(via));
+                self.outputs.push_back(AgreementOutput::Survey(via));
                 if self.prepares.len() > PREPARE_COUNT_MAX {
                     // Its survey may have been lost. A proposer that still wants the promise asks again.
                     let (oldest, _) = self.prepares.pop_first().expect("there are many");
@@ -456,7 +456,7 @@ impl Agreement {
     /// Takes writes again, which makes earlier surveys invalid.
     fn thaw(&mut self) {
         self.freeze = None;
-        self.outputs.push_back(Output::Thaw);
+        self.outputs.push_back(AgreementOutput::Thaw);
         for via in std::mem::take(&mut self.prepares).into_keys() {
             self.answer(via, Answer::Refused(self.kept.vote.promised));
         }
@@ -476,15 +476,15 @@ impl Agreement {
         }
         match answer {
             Answer::Told(News::Whole(topology)) if self.is_of_other_cluster(&topology) => {
-                self.outputs.push_back(Output::Rejected(from, Refusal::OtherCluster));
+                self.outputs.push_back(AgreementOutput::Rejected(from, Refusal::OtherCluster));
             }
             Answer::Told(News::Whole(topology)) if self.is_full_newcomer_to(&topology) => {
                 self.heard = None;
-                self.outputs.push_back(Output::Rejected(from, Refusal::HoldsOwnData));
+                self.outputs.push_back(AgreementOutput::Rejected(from, Refusal::HoldsOwnData));
             }
             Answer::Told(news) => {
                 if self.take(now, &news).is_err() && self.told.insert(from) {
-                    self.outputs.push_back(Output::Ask(from, Request::Ask(Stamp::NONE)));
+                    self.outputs.push_back(AgreementOutput::Ask(from, Request::Ask(Stamp::NONE)));
                 }
                 if let News::Whole(topology) = &news {
                     self.on_stored(from, topology);
@@ -492,7 +492,9 @@ impl Agreement {
             }
             Answer::Lacks(known) => self.on_lacks(from, known),
             Answer::Pending => {}
-            Answer::Rejected(refusal) => self.outputs.push_back(Output::Rejected(from, refusal)),
+            Answer::Rejected(refusal) => {
+                self.outputs.push_back(AgreementOutput::Rejected(from, refusal))
+            }
             Answer::Refused(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);
                 let is_mine = self.proposal.as_ref().is_some_and(|(mine, _)| mine.ballot < ballot);
@@ -595,7 +597,7 @@ impl Agreement {
         self.freeze = None;
         self.listening = None;
         self.keep();
-        self.outputs.push_back(Output::Install(topology.clone()));
+        self.outputs.push_back(AgreementOutput::Install(topology.clone()));
         for (via, (base, _)) in std::mem::take(&mut self.prepares) {
             let news = self.news_since(base);
             self.answer(via, Answer::Told(news));
@@ -666,11 +668,11 @@ impl Agreement {
     }
 
     fn keep(&mut self) {
-        self.outputs.push_back(Output::Keep(self.kept.encode()));
+        self.outputs.push_back(AgreementOutput::Keep(self.kept.encode()));
     }
 
     fn answer(&mut self, via: Via, answer: Answer) {
-        self.outputs.push_back(Output::Answer(via, answer));
+        self.outputs.push_back(AgreementOutput::Answer(via, answer));
     }
 
     fn assert_invariants(&self) {

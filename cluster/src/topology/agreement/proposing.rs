@@ -9,8 +9,8 @@ use super::news::{News, Stamp};
 use super::proposal::{Proposal, ProposalProgress};
 use super::request::Request;
 use super::{
-    ATTEMPT, Agreement, ChangeRequest, Failure, GIVE_WAY, Output, PRESS, REQUESTED_COUNT_MAX, Tag,
-    WISH,
+    ATTEMPT, Agreement, AgreementOutput, ChangeRequest, Failure, GIVE_WAY, PRESS,
+    REQUESTED_COUNT_MAX, Tag, WISH,
 };
 use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
@@ -45,7 +45,7 @@ impl Agreement {
         if self.requested.len() >= REQUESTED_COUNT_MAX {
             if let Some(tag) = tag {
                 let refused = Failure::Refused(Refusal::Busy);
-                self.outputs.push_back(Output::Done(tag, Err(refused)));
+                self.outputs.push_back(AgreementOutput::Done(tag, Err(refused)));
             }
             return;
         }
@@ -148,7 +148,7 @@ impl Agreement {
         for (member, is_new) in proposal.receivers() {
             let news =
                 if is_new { News::Whole(Box::new(proposal.base.clone())) } else { News::Nothing };
-            let ask = Output::Ask(self.address_of(member), proposal.request(news));
+            let ask = AgreementOutput::Ask(self.address_of(member), proposal.request(news));
             self.outputs.push_back(ask);
         }
     }
@@ -166,7 +166,7 @@ impl Agreement {
             Some((proposal, _)) => proposal.request(news),
             None => Request::Tell(news),
         };
-        self.outputs.push_back(Output::Ask(from, request));
+        self.outputs.push_back(AgreementOutput::Ask(from, request));
     }
 
     /// The attempt with this ballot, and the number of the voter. A node that is no member has no
@@ -234,9 +234,9 @@ impl Agreement {
             } else {
                 News::Whole(Box::new(value.clone()))
             };
-            Output::Ask(address, Request::Tell(news))
+            AgreementOutput::Ask(address, Request::Tell(news))
         };
-        let mut tells: VecDeque<Output> = addresses.into_iter().map(tell).collect();
+        let mut tells: VecDeque<AgreementOutput> = addresses.into_iter().map(tell).collect();
         // A lone member takes a change that it has not stored for undecided, so its news waits for the disk.
         if base.members.len() > 1 {
             self.outputs.append(&mut tells);
@@ -275,7 +275,7 @@ impl Agreement {
         if let Some(tag) = change_request.tag {
             let failure =
                 if change_request.is_voted_on { Failure::Unknown } else { Failure::Refused };
-            self.outputs.push_back(Output::Done(tag, result.map_err(failure)));
+            self.outputs.push_back(AgreementOutput::Done(tag, result.map_err(failure)));
         }
     }
 

@@ -8,12 +8,12 @@ use super::*;
 use crate::model::Timestamp;
 use crate::topology::tests::member;
 
-fn outputs(agreement: &mut Agreement) -> Vec<Output> {
+fn outputs(agreement: &mut Agreement) -> Vec<AgreementOutput> {
     std::iter::from_fn(|| agreement.poll_output()).collect()
 }
 
 /// Runs the next timeout, and returns the outputs.
-fn next(agreement: &mut Agreement, now: &mut Instant) -> Vec<Output> {
+fn next(agreement: &mut Agreement, now: &mut Instant) -> Vec<AgreementOutput> {
     *now = agreement.poll_timeout().expect("something is due").max(*now);
     agreement.handle(*now, WallTime::EPOCH, Input::Timeout);
     outputs(agreement)
@@ -48,7 +48,7 @@ fn a_newer_topology_is_asked_for_until_it_is_there() {
     outputs(&mut agreement);
     let (other, wall) = (member(2).address, WallTime::from_millis(1_000_000));
     let known = Stamp::of(agreement.current().unwrap());
-    let ask = Output::Ask(other, Request::Ask(known));
+    let ask = AgreementOutput::Ask(other, Request::Ask(known));
     agreement.handle(Instant::ZERO, wall, Input::Heard(other, Epoch(2)));
     assert_eq!(outputs(&mut agreement), std::slice::from_ref(&ask));
     for _ in 0..3 {
@@ -61,7 +61,7 @@ fn a_newer_topology_is_asked_for_until_it_is_there() {
     let answer = Answer::Told(News::Changes { base: known, changes, latest });
     let due = agreement.poll_timeout().unwrap();
     agreement.handle(due, wall, Input::Answer(other, answer));
-    assert!(outputs(&mut agreement).contains(&Output::Install(newer)));
+    assert!(outputs(&mut agreement).contains(&AgreementOutput::Install(newer)));
     assert_eq!(agreement.poll_timeout(), None);
 }
 
@@ -79,8 +79,8 @@ fn whoever_asks_for_promises_without_end_costs_a_bounded_amount() {
         agreement.handle(Instant::ZERO, wall, Input::Request(Via(number), prepare));
         for output in outputs(&mut agreement) {
             match output {
-                Output::Survey(via) => surveyed.push(via),
-                Output::Answer(via, Answer::Refused(_)) => refused.push(via),
+                AgreementOutput::Survey(via) => surveyed.push(via),
+                AgreementOutput::Answer(via, Answer::Refused(_)) => refused.push(via),
                 other => panic!("{other:?}"),
             }
         }
@@ -93,7 +93,8 @@ fn whoever_asks_for_promises_without_end_costs_a_bounded_amount() {
             wall,
             Input::Surveyed(via, Survey { is_empty: true, latest: 0 }),
         );
-        let is_answer = |it: &Output| matches!(it, Output::Answer(of, _) if *of == via);
+        let is_answer =
+            |it: &AgreementOutput| matches!(it, AgreementOutput::Answer(of, _) if *of == via);
         let answers = outputs(&mut agreement).iter().filter(|it| is_answer(it)).count();
         assert_eq!(answers, usize::from(!refused.contains(&via)));
     }
@@ -104,7 +105,7 @@ fn whoever_asks_for_promises_without_end_costs_a_bounded_amount() {
 fn the_only_member_that_has_moved_agrees_with_itself_where_it_is() {
     let mut before = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     let kept = outputs(&mut before).into_iter().find_map(|it| match it {
-        Output::Keep(bytes) => Some(bytes),
+        AgreementOutput::Keep(bytes) => Some(bytes),
         _ => None,
     });
     let (mut own, newcomer) = (net::own(1), net::own(1).member.address);
@@ -113,9 +114,9 @@ fn the_only_member_that_has_moved_agrees_with_itself_where_it_is() {
     let here = own.member.address;
     let mut moved = Agreement::new(own, kept.as_deref(), 7, 2, Instant::ZERO).unwrap();
     let mut now = Instant::ZERO;
-    let asked: Vec<Output> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
+    let asked: Vec<AgreementOutput> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
     let asked = asked.iter().filter_map(|it| match it {
-        Output::Ask(to, Request::Join { .. }) => Some(*to),
+        AgreementOutput::Ask(to, Request::Join { .. }) => Some(*to),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), [newcomer, here]);
@@ -154,7 +155,8 @@ fn who_brings_to_its_end_what_it_has_accepted_is_not_due_all_the_time() {
     agreement.handle(now, wall, Input::Surveyed(Via(2), Survey { is_empty: true, latest: 0 }));
     agreement.handle(now, wall, Input::Request(Via(3), accept(&base, EARLY, REMOVAL)));
     let accepted = outputs(&mut agreement);
-    let [.., Output::Keep(kept), Output::Answer(Via(3), answer)] = &accepted[..] else {
+    let [.., AgreementOutput::Keep(kept), AgreementOutput::Answer(Via(3), answer)] = &accepted[..]
+    else {
         panic!("{accepted:?}");
     };
     assert_eq!(answer, &accepted_by(2, EARLY));
@@ -175,18 +177,18 @@ fn a_survey_is_worth_nothing_once_its_freeze_is_over() {
     let (mut agreement, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     agreement.handle(now, wall, Input::Request(Via(2), prepare(&base, EARLY)));
-    assert_eq!(outputs(&mut agreement), [Output::Survey(Via(2))]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Survey(Via(2))]);
     assert!(agreement.is_frozen());
     now = now + FREEZE;
     agreement.handle(now, wall, Input::Timeout);
-    let refused = Output::Answer(Via(2), Answer::Refused(Ballot::default()));
-    assert_eq!(outputs(&mut agreement), [Output::Thaw, refused]);
+    let refused = AgreementOutput::Answer(Via(2), Answer::Refused(Ballot::default()));
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Thaw, refused]);
     agreement.handle(now, wall, Input::Request(Via(3), prepare(&base, LATE)));
-    assert_eq!(outputs(&mut agreement), [Output::Survey(Via(3))]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Survey(Via(3))]);
     agreement.handle(now, wall, Input::Surveyed(Via(2), Survey { is_empty: true, latest: 0 }));
     assert_eq!(outputs(&mut agreement), [], "it was answered");
     agreement.handle(now, wall, Input::Request(Via(4), accept(&base, EARLY, REMOVAL)));
-    let refused = Output::Answer(Via(4), Answer::Refused(Ballot::default()));
+    let refused = AgreementOutput::Answer(Via(4), Answer::Refused(Ballot::default()));
     assert_eq!(outputs(&mut agreement), [refused]);
 }
 
@@ -226,7 +228,7 @@ fn a_newcomer_accepts_its_admission_only_while_it_holds_nothing() {
         let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
         let (wall, now) = (WallTime::EPOCH, Instant::ZERO);
         agreement.handle(now, wall, Input::Timeout);
-        assert_eq!(outputs(&mut agreement), [Output::Survey(Via::OWN_SURVEY)]);
+        assert_eq!(outputs(&mut agreement), [AgreementOutput::Survey(Via::OWN_SURVEY)]);
         agreement.handle(
             now,
             wall,
@@ -234,7 +236,7 @@ fn a_newcomer_accepts_its_admission_only_while_it_holds_nothing() {
         );
         let join =
             Request::Join { member: member(3), cluster: 0, is_empty, replaces: String::new() };
-        assert_eq!(outputs(&mut agreement), [Output::Ask(member(1).address, join)]);
+        assert_eq!(outputs(&mut agreement), [AgreementOutput::Ask(member(1).address, join)]);
         let accept = Request::Accept {
             news: News::Whole(Box::new(base.clone())),
             base: Stamp::of(&base),
@@ -242,7 +244,7 @@ fn a_newcomer_accepts_its_admission_only_while_it_holds_nothing() {
             change: Change::Join(member(3)),
         };
         agreement.handle(now, wall, Input::Request(Via(1), accept));
-        let accepted = Output::Answer(Via(1), accepted_by(3, EARLY));
+        let accepted = AgreementOutput::Answer(Via(1), accepted_by(3, EARLY));
         assert_eq!(outputs(&mut agreement).contains(&accepted), is_empty);
         assert_eq!(agreement.current().is_some(), is_empty, "what it is no part of is not its own");
     }
@@ -260,12 +262,12 @@ fn perhaps_first() -> (Agreement, WallTime) {
 fn run(
     agreement: &mut Agreement,
     (from, to): (Instant, Instant),
-) -> (Vec<Output>, Option<Instant>) {
+) -> (Vec<AgreementOutput>, Option<Instant>) {
     let (mut now, mut seen, mut had_at) = (from, Vec::new(), None);
     loop {
         agreement.handle(now, WallTime::EPOCH, Input::Timeout);
         while let Some(output) = agreement.poll_output() {
-            if let Output::Survey(via) = output {
+            if let AgreementOutput::Survey(via) = output {
                 agreement.handle(
                     now,
                     WallTime::EPOCH,
@@ -289,7 +291,9 @@ fn the_first_node_forms_a_cluster_once_it_has_listened_for_one() {
     let (seen, formed_at) = run(&mut agreement, (start, start + Duration::from_secs(10)));
     assert_eq!(formed_at, Some(start + LISTEN), "from when it runs");
     let first = Topology::first(7, [7; 16], 3, member(1));
-    let [Output::Survey(_), Output::Keep(_), Output::Install(installed)] = &seen[..] else {
+    let [AgreementOutput::Survey(_), AgreementOutput::Keep(_), AgreementOutput::Install(installed)] =
+        &seen[..]
+    else {
         panic!("{seen:?}");
     };
     assert_eq!(*installed, first);
@@ -324,10 +328,10 @@ fn who_hears_of_a_live_cluster_forms_none_and_asks_to_be_let_into_that_one() {
     assert_eq!(had_at, None);
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
     agreement.handle(now, wall, Input::Heard(other, Epoch(2)));
-    let told = Output::Rejected(other, Refusal::ClusterLives);
+    let told = AgreementOutput::Rejected(other, Refusal::ClusterLives);
     assert_eq!(
         outputs(&mut agreement),
-        [told.clone(), Output::Ask(other, Request::Ask(Stamp::NONE))]
+        [told.clone(), AgreementOutput::Ask(other, Request::Ask(Stamp::NONE))]
     );
     let end = now + Duration::from_secs(3_600);
     let (seen, had_at) = run(&mut agreement, (now, end));
@@ -343,7 +347,7 @@ fn who_hears_of_a_live_cluster_forms_none_and_asks_to_be_let_into_that_one() {
     let (seen, _) = run(&mut agreement, (end + ASK, end + ASK * 2));
     let join =
         Request::Join { member: member(1), cluster: 5, is_empty: true, replaces: String::new() };
-    assert!(seen.contains(&Output::Ask(other, join)), "{seen:?}");
+    assert!(seen.contains(&AgreementOutput::Ask(other, join)), "{seen:?}");
 }
 
 #[test]
@@ -384,7 +388,7 @@ fn a_node_that_is_no_member_sends_newcomers_to_those_who_are() {
     agreement.handle(Instant::ZERO, wall, known);
     outputs(&mut agreement);
     agreement.handle(Instant::ZERO, wall, Input::Request(Via(1), join(4)));
-    let told = Output::Answer(Via(1), Answer::Told(News::Whole(Box::new(topology))));
+    let told = AgreementOutput::Answer(Via(1), Answer::Told(News::Whole(Box::new(topology))));
     assert!(outputs(&mut agreement).contains(&told));
 }
 
@@ -406,7 +410,7 @@ fn a_ballot_that_leaves_no_room_above_it_is_no_message() {
     let (wall, refused) = (WallTime::EPOCH, Answer::Refused(room));
     agreement.handle(Instant::ZERO, wall, Input::Answer(member(2).address, refused));
     agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
-    let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
+    let done = AgreementOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     assert_eq!(outputs(&mut agreement), [done]);
 }
 
@@ -419,7 +423,7 @@ fn nothing_is_promised_or_accepted_on_another_base_than_the_one_that_holds() {
     for (via, request) in (10..).map(Via).zip(requests) {
         agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(via, request));
         let current = Answer::Told(News::Whole(Box::new(base.clone())));
-        assert_eq!(outputs(&mut agreement), [Output::Answer(via, current)]);
+        assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(via, current)]);
     }
 }
 
@@ -433,14 +437,14 @@ fn who_lacks_what_holds_is_told_the_changes_since_and_votes_in_the_same_attempt(
     let early = Input::Request(Via(2), prepare(&next, EARLY));
     agreement.handle(Instant::ZERO, wall, early);
     let lacks = Answer::Lacks(Stamp::of(&base));
-    assert_eq!(outputs(&mut agreement), [Output::Answer(Via(2), lacks)]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(2), lacks)]);
     let (changes, latest) = (vec![join], Stamp::of(&next));
     let news = News::Changes { base: Stamp::of(&base), changes, latest };
     let again = Request::Prepare { news, base: latest, ballot: EARLY, is_barrier: false };
     agreement.handle(Instant::ZERO, wall, Input::Request(Via(3), again));
     assert_eq!(agreement.current(), Some(&next));
     let promised = promised_by(2, EARLY);
-    assert_eq!(outputs(&mut agreement).last(), Some(&Output::Answer(Via(3), promised)));
+    assert_eq!(outputs(&mut agreement).last(), Some(&AgreementOutput::Answer(Via(3), promised)));
 }
 
 /// The proposer sends missing changes once, so a node that cannot install them costs no more.
@@ -469,7 +473,7 @@ fn changes_that_do_not_lead_to_what_was_decided_are_asked_for_as_a_whole() {
     let news = News::Changes { base: Stamp::of(&base), changes: vec![Change::Nothing], latest };
     let told = Input::Answer(from, Answer::Told(news));
     agreement.handle(Instant::ZERO, wall, told.clone());
-    assert_eq!(outputs(&mut agreement), [Output::Ask(from, Request::Ask(Stamp::NONE))]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Ask(from, Request::Ask(Stamp::NONE))]);
     agreement.handle(Instant::ZERO, wall, told);
     assert_eq!(outputs(&mut agreement), [], "once");
     assert_eq!(agreement.current(), Some(&base));
@@ -572,7 +576,7 @@ fn a_newcomer_that_holds_keys_says_why_it_takes_in_no_topology() {
     outputs(&mut agreement);
     let whole = News::Whole(Box::new(crate::topology::tests::topology(2, 3)));
     agreement.handle(Instant::ZERO, wall, Input::Answer(from, Answer::Told(whole)));
-    let told = Output::Rejected(from, Refusal::HoldsOwnData);
+    let told = AgreementOutput::Rejected(from, Refusal::HoldsOwnData);
     assert!(outputs(&mut agreement).contains(&told));
     assert_eq!((agreement.current(), agreement.heard), (None, None));
 }
@@ -585,8 +589,8 @@ fn asked(agreement: &mut Agreement, count: usize) -> Vec<(SocketAddr, Request)> 
         agreement.handle(now, WallTime::EPOCH, Input::Timeout);
         for output in outputs(agreement) {
             match output {
-                Output::Ask(to, request) => asked.push((to, request)),
-                Output::Survey(via) => {
+                AgreementOutput::Ask(to, request) => asked.push((to, request)),
+                AgreementOutput::Survey(via) => {
                     let empty = Survey { is_empty: true, latest: 0 };
                     agreement.handle(now, WallTime::EPOCH, Input::Surveyed(via, empty));
                 }
@@ -635,13 +639,13 @@ fn who_holds_keys_is_told_whether_it_was_a_member_and_who_is_let_in_is_wanted_on
         let replaces = String::new();
         let join = Request::Join { member: member(3), cluster, is_empty, replaces };
         agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(Via(1), join));
-        let is_answer = |it: &Output| matches!(it, Output::Answer(..));
+        let is_answer = |it: &AgreementOutput| matches!(it, AgreementOutput::Answer(..));
         let answer = outputs(&mut agreement).into_iter().find(is_answer);
         (answer, agreement.requested.len())
     };
-    let rejected = |refusal| Some(Output::Answer(Via(1), Answer::Rejected(refusal)));
+    let rejected = |refusal| Some(AgreementOutput::Answer(Via(1), Answer::Rejected(refusal)));
     assert_eq!(ask(0, false), (rejected(Refusal::HoldsOwnData), 0));
     assert_eq!(ask(base.cluster, false), (rejected(Refusal::WasRemoved), 0));
-    let pending = || Some(Output::Answer(Via(1), Answer::Pending));
+    let pending = || Some(AgreementOutput::Answer(Via(1), Answer::Pending));
     assert_eq!((ask(0, true), ask(0, true)), ((pending(), 1), (pending(), 1)));
 }

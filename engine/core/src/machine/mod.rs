@@ -21,7 +21,7 @@ use crate::disk_queue::{DiskQueue, Stuck};
 use crate::error::Error;
 use crate::forward::{CoreLinks, Mail};
 use crate::locks::Locks;
-use crate::replication::{self, Ended, Replication, ReplicationSetup};
+use crate::replication::{Ended, Replication, ReplicationOutput, ReplicationSetup};
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
@@ -58,7 +58,7 @@ pub enum CoreOutput {
     /// Look at the held replies of this connection again: see [`Core::hold_connection`].
     Decided(u64),
     /// Send something to a peer, or tell the membership.
-    Cluster(replication::Output),
+    Cluster(ReplicationOutput),
 }
 
 /// The numbers of requests that wait, by what they wait for.

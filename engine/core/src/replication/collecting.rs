@@ -5,7 +5,7 @@ use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
-use super::{Output, Replication};
+use super::{Replication, ReplicationOutput};
 use crate::shards::Shards;
 
 /// Number of entries that a turn looks at.
@@ -45,7 +45,7 @@ impl Replication {
         let Some((settled, positions)) = &self.collecting.telling else { return };
         assert_eq!(positions.len(), shards.iter().count(), "each shard has its log");
         if shards.iter().zip(positions).all(|(shard, position)| shard.is_durable(*position)) {
-            self.outputs.push_back(Output::Settled(*settled));
+            self.outputs.push_back(ReplicationOutput::Settled(*settled));
             self.collecting.telling = None;
         }
     }

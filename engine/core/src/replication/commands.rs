@@ -22,7 +22,7 @@ use gridkv_cluster::{Now, Token, Version, mutation};
 
 use super::forwarding::Route;
 use super::traces::Part as Traced;
-use super::{Ended, Output, Replication};
+use super::{Ended, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::job::{Access, Job};
@@ -360,6 +360,6 @@ impl Replication {
         };
         let clock = self.coordinator.clock_mut().latest();
         let reply = CommandReply { id, clock, version, end, bytes: &bytes };
-        self.outputs.push_back(Output::CommandReply { link, entry: reply.encode() });
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry: reply.encode() });
     }
 }

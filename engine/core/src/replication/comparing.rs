@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::anti_entropy::{self, Compared, Output, Stats};
+use gridkv_cluster::anti_entropy::{self, AntiEntropyOutput, Compared, Stats};
 use gridkv_cluster::wire::comparison::first_token;
 use gridkv_cluster::wire::message::{Ask, AskKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
-use super::{Replication, place};
+use super::{Replication, ReplicationOutput, place};
 use crate::shard::Shard;
 use crate::shards::Shards;
 
@@ -46,23 +46,27 @@ impl Replication {
         while let Some(output) = self.anti_entropy.poll_output() {
             has_work = true;
             match output {
-                Output::Ask { to, token, ask, question } => {
+                AntiEntropyOutput::Ask { to, token, ask, question } => {
                     let to = self.state.as_ref().and_then(|state| place(state, to, token));
-                    let ask = to.map(|to| super::Output::Ask { to, ask, mutation: question });
+                    let ask = to.map(|to| ReplicationOutput::Ask { to, ask, mutation: question });
                     self.outputs.extend(ask);
                 }
-                Output::Merge { ask, record } => self.local.push_back((ask, record)),
+                AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
                 // These three are repeated. What was deleted must not come back after a crash.
-                Output::CaughtUp { .. } | Output::Settled(..) | Output::Filled(_)
+                AntiEntropyOutput::CaughtUp { .. }
+                | AntiEntropyOutput::Settled(..)
+                | AntiEntropyOutput::Filled(_)
                     if !self.has_forgotten(shards) => {}
-                Output::CaughtUp { unsure_count } => {
-                    self.outputs.push_back(super::Output::CaughtUp { unsure_count });
+                AntiEntropyOutput::CaughtUp { unsure_count } => {
+                    self.outputs.push_back(ReplicationOutput::CaughtUp { unsure_count });
                 }
-                Output::Settled(round, floor) => {
+                AntiEntropyOutput::Settled(round, floor) => {
                     self.tell_when_durable(now, shards, (round, floor));
                 }
-                Output::Forget(token, version) => self.forget_deleted(token, version),
-                Output::Filled(filled) => self.outputs.push_back(super::Output::Filled(filled)),
+                AntiEntropyOutput::Forget(token, version) => self.forget_deleted(token, version),
+                AntiEntropyOutput::Filled(filled) => {
+                    self.outputs.push_back(ReplicationOutput::Filled(filled))
+                }
             }
         }
         has_work

@@ -37,7 +37,7 @@ use smallvec::SmallVec;
 
 use super::commands::Runner;
 use super::traces::Part as Traced;
-use super::{Incoming, Output, Place, Replication, place};
+use super::{Incoming, Place, Replication, ReplicationOutput, place};
 use crate::commands::Command as Clients;
 use crate::commands::table::command_of;
 use crate::equivalent;
@@ -281,7 +281,7 @@ impl Replication {
         queue.away += 1;
         queue.away_to = Some(to.node);
         queue.relayed += u32::from(is_relayed);
-        self.outputs.push_back(Output::Command { to, id, entry });
+        self.outputs.push_back(ReplicationOutput::Command { to, id, entry });
     }
 
     /// Called when a command could not be sent: it is run here.
@@ -346,7 +346,7 @@ impl Replication {
         let clock = self.coordinator.clock_mut().latest();
         let (version, end) = (Version::ZERO, End::Unbegun);
         let entry = CommandReply { id, clock, version, end, bytes: &[] }.encode();
-        self.outputs.push_back(Output::CommandReply { link, entry });
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry });
     }
 
     /// Handles another node's replies to commands that were handed over to it.

@@ -22,7 +22,7 @@
 //!
 //! # Invariants
 //!
-//! - Every command that was requested ends once: with its answer, or with [`Output::CommandReply`].
+//! - Every command that was requested ends once: with its answer, or with [`ReplicationOutput::CommandReply`].
 //! - The coordinator's outputs for one event are carried out before it gets the next.
 //! - An answer to a coordinator leaves when the log is durable up to the position that it needs:
 //!   see [`gridkv_storage::replicated`].
@@ -45,7 +45,7 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{
-    self, Archive, Config, Context, Coordinator, OpId, Quorums, ReplicaState, View,
+    Archive, Config, Context, Coordinator, CoordinatorOutput, OpId, Quorums, ReplicaState, View,
 };
 use gridkv_cluster::topology::agreement::Survey;
 use gridkv_cluster::topology::collection::Settled;
@@ -99,7 +99,7 @@ pub struct Place {
 
 /// An action for the driver.
 #[expect(missing_docs, reason = "each variant's text explains its fields")]
-pub enum Output {
+pub enum ReplicationOutput {
     /// Send a message to a peer's replica. If it cannot be sent, call [`Replication::on_lost`] after
     /// all outputs.
     Ask { to: Place, ask: Ask, mutation: Archive },
@@ -177,7 +177,7 @@ pub struct Replication {
     pending: BTreeMap<OpId, Pending>,
     forwarding: Forwarding,
     /// Outputs of the coordinator that are still to be carried out.
-    todo: VecDeque<replication::Output>,
+    todo: VecDeque<CoordinatorOutput>,
     /// Messages of the coordinator to this core's own replicas, and their replies.
     local: VecDeque<(Ask, Archive)>,
     own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
@@ -185,7 +185,7 @@ pub struct Replication {
     /// Counted here, since stores are only asked for copies.
     pub lookups: Lookups,
     waiting: Account,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<ReplicationOutput>,
     ended: VecDeque<Ended>,
 }
 
@@ -282,8 +282,8 @@ impl Replication {
     }
 
     /// The next output, the oldest first.
-    pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| self.traces.poll().map(Output::Traced))
+    pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
+        self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Traced))
     }
 
     pub(crate) fn poll_ended(&mut self) -> Option<Ended> {
@@ -594,10 +594,9 @@ impl Replication {
         self.assert_invariants();
     }
 
-    fn perform(&mut self, now: Now, shards: &mut Shards, output: replication::Output) {
-        use replication::Output;
+    fn perform(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
         match output {
-            Output::Send { to, ask, mutation } => {
+            CoordinatorOutput::Send { to, ask, mutation } => {
                 let key = mutation::access(&mutation).expect("it was encoded here").key;
                 // A message without a key goes to the peer's shard that a link of this core's leads
                 // to.
@@ -607,19 +606,19 @@ impl Replication {
                 self.traces.ask(now.at, &to, ask, key);
                 self.send(&to, ask, (token, &mutation));
             }
-            Output::Record { op, record } => self.on_record(now, shards, op, record),
-            Output::Compute { op, record, version } => {
+            CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
+            CoordinatorOutput::Compute { op, record, version } => {
                 self.on_compute(now, shards, op, record, version);
             }
-            Output::Log { sequence, mutation } => {
+            CoordinatorOutput::Log { sequence, mutation } => {
                 let given = self.log.push(&mutation);
                 assert_eq!(given.0, sequence, "the log and the coordinator count alike");
             }
-            Output::CatchUp { peer, from } => {
+            CoordinatorOutput::CatchUp { peer, from } => {
                 let slice = self.reader.slice(from);
                 self.coordinator.on_log_read(now, peer, &slice);
             }
-            Output::Done { op, outcome } => self.on_done(now, op, outcome),
+            CoordinatorOutput::Done { op, outcome } => self.on_done(now, op, outcome),
         }
     }
 
@@ -631,7 +630,7 @@ impl Replication {
             if state.own == Some(*node) {
                 self.local.push_back((ask, mutation));
             } else if let Some(to) = place(state, *node, token) {
-                self.outputs.push_back(Output::Ask { to, ask, mutation });
+                self.outputs.push_back(ReplicationOutput::Ask { to, ask, mutation });
             }
         }
     }
@@ -671,7 +670,7 @@ impl Replication {
         match source {
             Source::Link(link) => {
                 self.traces.end(now.at, Traced::Served(reply.request, link), "answered");
-                self.outputs.push_back(Output::Answer { link, reply, record });
+                self.outputs.push_back(ReplicationOutput::Answer { link, reply, record });
             }
             Source::Own => self.own_replies.push_back((reply, record)),
         }

@@ -25,7 +25,7 @@ use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;
 
-use super::{Output, Replication, place};
+use super::{Replication, ReplicationOutput, place};
 use crate::reply_to::LinkId;
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -218,7 +218,7 @@ impl Replication {
             && *tell_at <= now.at
         {
             *tell_at = now.at + TELL_EVERY;
-            self.outputs.push_back(Output::DataLossSuspected(store));
+            self.outputs.push_back(ReplicationOutput::DataLossSuspected(store));
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let is_written = |(own, shard): (&OwnWatermarks, &Shard)| shard.appended() > own.settling.0;
@@ -276,7 +276,7 @@ impl Replication {
         }
         let kind = ReplyKind::Recalled { mark: known.into() };
         let reply = Reply { request: ask.request, kind };
-        self.outputs.push_back(Output::Answer { link, reply, record: None });
+        self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
     }
 
     /// Handles a peer's answer with the mark that it has for a shard of this core's.
@@ -291,14 +291,14 @@ fn ask(
     node: NodeId,
     kind: AskKind,
     (shard, store, version): (u16, u64, Version),
-) -> Option<Output> {
+) -> Option<ReplicationOutput> {
     let own = state.topology.by_node(state.own?)?;
     let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;
     let (key, value) = (shard.to_le_bytes(), store.to_le_bytes());
     let mutation = Mutation { key: &key, value: Some(&value), version, expires_at: None };
     let ask = Ask { request: request_of(shard), epoch: state.topology.epoch, kind };
     let mutation: Archive = Rc::new(mutation::encode(&mutation));
-    Some(Output::Ask { to, ask, mutation })
+    Some(ReplicationOutput::Ask { to, ask, mutation })
 }
 
 fn request_of(shard: u16) -> u64 {

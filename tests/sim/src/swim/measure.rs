@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::swim::{Input, Output, State};
+use gridkv_cluster::swim::{Input, State, SwimOutput};
 
 use super::{Happening, Options, Simulation};
 
@@ -36,7 +36,7 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
         let known = simulation.run_until(LIMIT, is_known);
         assert!(known.is_some(), "seed {:#x}: {id} stays alive for somebody", options.seed);
-        let is_death = |it: &&Happening| matches!(it.output, Output::Changed(member) if member.id == id && member.state == State::Dead);
+        let is_death = |it: &&Happening| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
         let happenings = simulation.take_happenings();
         let times = happenings.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
         found.first.push(times.clone().min().expect("somebody noticed"));
@@ -86,7 +86,7 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
     while simulation.now() < end {
         simulation.run_for(Duration::from_secs(1));
         for happening in simulation.take_happenings() {
-            let Output::Changed(member) = happening.output else { continue };
+            let SwimOutput::Changed(member) = happening.output else { continue };
             if member.state != State::Dead {
                 continue;
             }

@@ -20,7 +20,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use gridkv_cluster::identity::Sender;
-use gridkv_cluster::swim::{Config, Input, Member, Output, Own, State, Stats, Swim};
+use gridkv_cluster::swim::{Config, Input, Member, Own, State, Stats, Swim, SwimOutput};
 use gridkv_cluster::{Instant, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -68,7 +68,7 @@ pub struct Happening {
     /// Number of the node that reported it.
     pub node: usize,
     /// The output; neither a datagram nor an exchange.
-    pub output: Output,
+    pub output: SwimOutput,
 }
 
 /// The nodes, the network, and the time.
@@ -336,7 +336,7 @@ impl Simulation {
     fn after(&mut self, node: usize) {
         while let Some(output) = self.nodes[node].swim.as_mut().and_then(Swim::poll_output) {
             match output {
-                Output::Datagram { to, bytes } => {
+                SwimOutput::Datagram { to, bytes } => {
                     self.note(&[1, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     assert!(bytes.len() <= self.options.config.datagram_bytes_max);
                     let is_lost = self.rng.u32(0..100) < self.options.loss_percent;
@@ -346,7 +346,7 @@ impl Simulation {
                     let source = self.nodes[node].own.address;
                     self.send(Kind::Datagram { from: node, to: index, source, bytes });
                 }
-                Output::Exchange { to, bytes } => {
+                SwimOutput::Exchange { to, bytes } => {
                     self.note(&[2, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     let Some(&to) = self.by_address.get(&to) else { continue };
                     self.send(Kind::Exchange { from: node, to, bytes });

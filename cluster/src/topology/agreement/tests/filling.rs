@@ -62,7 +62,7 @@ fn the_more_members_fill_slots_the_longer_each_waits_for_whom_it_told() {
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
     assert_eq!(agreement.poll_timeout(), Some(Instant::ZERO + GATHER * fillers));
     let told = Request::Filled(vec![(member(2).id, filled)]);
-    assert_eq!(outputs(&mut agreement), [Output::Ask(member(1).address, told)]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Ask(member(1).address, told)]);
     // The node's core repeats its report.
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
     assert_eq!(outputs(&mut agreement), []);
@@ -119,7 +119,11 @@ fn slots_that_are_filled_during_an_attempt_are_another_wish() {
     let fill = |slot| Change::Fill(vec![(member(2).id, slots(slot)[0])]);
     agreement.handle(now, WallTime::EPOCH, Input::Filled(slots(first)));
     let asked = next(&mut agreement, &mut now);
-    assert!(asked.iter().any(|output| matches!(output, Output::Ask(_, Request::Prepare { .. }))));
+    assert!(
+        asked
+            .iter()
+            .any(|output| matches!(output, AgreementOutput::Ask(_, Request::Prepare { .. })))
+    );
     agreement.handle(now, WallTime::EPOCH, Input::Filled(slots(first + 1)));
     assert_eq!(wanted(&agreement), [&fill(first), &fill(first + 1)]);
 }

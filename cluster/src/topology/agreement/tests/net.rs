@@ -113,25 +113,25 @@ impl Net {
     fn drain(&mut self, at: SocketAddr) {
         while let Some(output) = self.nodes.get_mut(&at).unwrap().poll_output() {
             match output {
-                Output::Ask(to, request) => {
+                AgreementOutput::Ask(to, request) => {
                     self.via_count += 1;
                     let via = Via(self.via_count);
                     self.vias.insert(via, at);
                     let packet = Packet::Request(via, request);
                     self.packets.push_back(Sent { from: at, to, packet });
                 }
-                Output::Answer(via, answer) => {
+                AgreementOutput::Answer(via, answer) => {
                     let to = self.vias.remove(&via).expect("a request has one answer");
                     self.packets.push_back(Sent { from: at, to, packet: Packet::Answer(answer) });
                 }
-                Output::Survey(via) => match &mut self.surveys {
+                AgreementOutput::Survey(via) => match &mut self.surveys {
                     Some(surveys) => surveys.push((at, via)),
                     None => self.survey(at, via),
                 },
-                Output::Done(tag, result) => self.done.push((tag, result)),
-                Output::Rejected(_, refusal) => self.rejected.push((at, refusal)),
-                Output::Left => self.left.push(at),
-                Output::Keep(_) | Output::Thaw | Output::Install(_) => {}
+                AgreementOutput::Done(tag, result) => self.done.push((tag, result)),
+                AgreementOutput::Rejected(_, refusal) => self.rejected.push((at, refusal)),
+                AgreementOutput::Left => self.left.push(at),
+                AgreementOutput::Keep(_) | AgreementOutput::Thaw | AgreementOutput::Install(_) => {}
             }
         }
     }

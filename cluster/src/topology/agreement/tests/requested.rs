@@ -133,7 +133,7 @@ fn a_wish_of_a_node_that_is_no_member_is_refused_in_time() {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
     let wall = WallTime::from_millis(1_000_000);
     agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
-    let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
+    let done = AgreementOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     let (mut now, mut done_at) = (Instant::ZERO, Vec::new());
     while now < Instant::ZERO + Duration::from_secs(10) {
         if next(&mut agreement, &mut now).contains(&done) {
@@ -148,7 +148,9 @@ fn a_wish_of_a_node_that_is_no_member_is_refused_in_time() {
 #[test]
 fn another_s_attempt_is_let_alone_until_it_is_known_what_came_of_it() {
     let is_begun = |agreement: &mut Agreement| {
-        let is_ask = |output: &Output| matches!(output, Output::Ask(_, Request::Prepare { .. }));
+        let is_ask = |output: &AgreementOutput| {
+            matches!(output, AgreementOutput::Ask(_, Request::Prepare { .. }))
+        };
         outputs(agreement).iter().any(is_ask)
     };
     let wall = WallTime::EPOCH;

@@ -8,13 +8,13 @@ fn proposer(wall: WallTime) -> (Agreement, Topology, Ballot) {
     let change_request = Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1));
     agreement.handle(Instant::ZERO, wall, change_request);
     let asked = outputs(&mut agreement);
-    let [Output::Ask(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
+    let [AgreementOutput::Ask(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
         panic!("{asked:?}");
     };
     (agreement, base, ballot)
 }
 
-fn answer(agreement: &mut Agreement, from: u16, answer: Answer) -> Vec<Output> {
+fn answer(agreement: &mut Agreement, from: u16, answer: Answer) -> Vec<AgreementOutput> {
     let input = Input::Answer(member(from).address, answer);
     agreement.handle(Instant::ZERO, WallTime::EPOCH, input);
     outputs(agreement)
@@ -26,7 +26,7 @@ fn a_topology_of_another_cluster_is_not_taken_in() {
     let (mut agreement, base) = second_of_two();
     let other = Topology { cluster: base.cluster + 1, epoch: base.epoch + 1, ..base.clone() };
     let told = Answer::Told(News::Whole(Box::new(other)));
-    let rejected = Output::Rejected(member(1).address, Refusal::OtherCluster);
+    let rejected = AgreementOutput::Rejected(member(1).address, Refusal::OtherCluster);
     assert_eq!(answer(&mut agreement, 1, told), [rejected]);
     assert_eq!(agreement.current(), Some(&base));
 }
@@ -44,7 +44,7 @@ fn a_ballot_lies_above_the_time_of_day_and_below_where_there_are_no_more() {
 fn who_lacks_what_holds_is_told_and_asked_for_a_vote_only_if_it_has_one() {
     let (mut agreement, base, _) = proposer(WallTime::EPOCH);
     let tell = Request::Tell(News::Whole(Box::new(base)));
-    let expected = [Output::Ask(member(3).address, tell)];
+    let expected = [AgreementOutput::Ask(member(3).address, tell)];
     assert_eq!(answer(&mut agreement, 3, Answer::Lacks(Stamp::NONE)), expected);
 }
 
@@ -56,11 +56,14 @@ fn a_newcomer_at_the_address_of_a_member_has_not_its_vote() {
     answer(&mut agreement, 2, promised_by(2, ballot));
     assert_eq!(answer(&mut agreement, 1, promised_by(3, ballot)), []);
     let asked = answer(&mut agreement, 1, promised_by(1, ballot));
-    assert!(matches!(asked[..], [.., Output::Ask(_, Request::Accept { .. })]), "{asked:?}");
+    assert!(
+        matches!(asked[..], [.., AgreementOutput::Ask(_, Request::Accept { .. })]),
+        "{asked:?}"
+    );
     answer(&mut agreement, 2, accepted_by(2, ballot));
     assert_eq!(answer(&mut agreement, 1, accepted_by(3, ballot)), []);
     let decided = answer(&mut agreement, 1, accepted_by(1, ballot));
-    assert!(decided.iter().any(|it| matches!(it, Output::Install(_))), "{decided:?}");
+    assert!(decided.iter().any(|it| matches!(it, AgreementOutput::Install(_))), "{decided:?}");
 }
 
 /// A refusal may be late, and a member that is asked twice refuses the second time.
@@ -87,10 +90,13 @@ fn what_came_of_a_removal_is_unknown_when_another_was_decided_in_its_place() {
     answer(&mut agreement, 1, Answer::Told(News::Whole(Box::new(cleared))));
     let (mut now, mut done) = (Instant::ZERO, None);
     while done.is_none() {
-        let is_done = |output: &Output| matches!(output, Output::Done(..));
+        let is_done = |output: &AgreementOutput| matches!(output, AgreementOutput::Done(..));
         done = next(&mut agreement, &mut now).into_iter().find(is_done);
     }
-    assert_eq!(done, Some(Output::Done(Tag(1), Err(Failure::Unknown(Refusal::NoMajority)))));
+    assert_eq!(
+        done,
+        Some(AgreementOutput::Done(Tag(1), Err(Failure::Unknown(Refusal::NoMajority))))
+    );
 }
 
 /// Only the proposer has to assume that its vote may have led to the removal.
@@ -116,11 +122,11 @@ fn who_knows_what_held_before_a_topology_that_came_as_a_whole_is_told_that_one()
     answer(&mut agreement, 1, Answer::Told(news.clone()));
     let asked = Input::Request(Via(1), Request::Ask(before));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, asked.clone());
-    assert_eq!(outputs(&mut agreement), [Output::Answer(Via(1), Answer::Told(news))]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(1), Answer::Told(news))]);
     let whole = News::Whole(Box::new(Topology { epoch: next.epoch + 2, ..next }));
     answer(&mut agreement, 1, Answer::Told(whole.clone()));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, asked);
-    assert_eq!(outputs(&mut agreement), [Output::Answer(Via(1), Answer::Told(whole))]);
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(1), Answer::Told(whole))]);
 }
 
 #[test]
@@ -143,14 +149,17 @@ fn who_was_not_let_in_in_time_is_told_why_once() {
     let mut answers = Vec::new();
     for _ in 0..3 {
         agreement.handle(now, WallTime::EPOCH, Input::Request(Via(1), join(3)));
-        let is_answer = |it: &Output| matches!(it, Output::Answer(..));
+        let is_answer = |it: &AgreementOutput| matches!(it, AgreementOutput::Answer(..));
         answers.extend(outputs(&mut agreement).into_iter().filter(is_answer));
         while answers.len() == 1 && !agreement.requested.is_empty() {
             next(&mut agreement, &mut now);
         }
     }
     let (pending, why) = (Answer::Pending, Answer::Rejected(Refusal::NoMajority));
-    assert_eq!(answers, [pending.clone(), why, pending].map(|it| Output::Answer(Via(1), it)));
+    assert_eq!(
+        answers,
+        [pending.clone(), why, pending].map(|it| AgreementOutput::Answer(Via(1), it))
+    );
 }
 
 /// The newcomer was restarted elsewhere after the only member had accepted its admission, which needs its vote, too.
@@ -160,14 +169,14 @@ fn newcomer_that_has_moved_votes_where_it_is() {
     let elsewhere = member(9).address;
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(Via(1), join(2)));
     let ballot = outputs(&mut agreement).into_iter().find_map(|output| match output {
-        Output::Ask(_, Request::Prepare { ballot, .. }) => Some(ballot),
+        AgreementOutput::Ask(_, Request::Prepare { ballot, .. }) => Some(ballot),
         _ => None,
     });
     agreement.set_moved([(member(2).id(), elsewhere)].into());
     let promised = promised_by(1, ballot.expect("an attempt was begun"));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Answer(member(1).address, promised));
     let asked = outputs(&mut agreement).into_iter().filter_map(|output| match output {
-        Output::Ask(to, Request::Accept { .. }) => Some(to),
+        AgreementOutput::Ask(to, Request::Accept { .. }) => Some(to),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), [member(1).address, elsewhere]);

@@ -14,13 +14,13 @@ fn all_see(simulation: &Simulation, other: usize, state: State) -> bool {
 
 fn deaths(happenings: &[Happening]) -> usize {
     let dead =
-        |it: &&Happening| matches!(it.output, Output::Changed(it) if it.state == State::Dead);
+        |it: &&Happening| matches!(it.output, SwimOutput::Changed(it) if it.state == State::Dead);
     happenings.iter().filter(dead).count()
 }
 
 fn conflicts(happenings: &[Happening]) -> Vec<(usize, SocketAddr)> {
     let conflicts = happenings.iter().filter_map(|it| match it.output {
-        Output::Conflict { address } => Some((it.node, address)),
+        SwimOutput::Conflict { address } => Some((it.node, address)),
         _ => None,
     });
     conflicts.collect()
@@ -274,7 +274,7 @@ fn one_who_slept_through_a_death_brings_no_ghost() {
     simulation.resume(1);
     simulation.run_for(SECOND * 60);
     assert!(simulation.is_agreed());
-    let is_ghost = |it: &&Happening| matches!(it.output, Output::Changed(member) if member.id == MemberId(6) && it.node != 1);
+    let is_ghost = |it: &&Happening| matches!(it.output, SwimOutput::Changed(member) if member.id == MemberId(6) && it.node != 1);
     assert_eq!(simulation.take_happenings().iter().find(is_ghost), None);
 }
 
