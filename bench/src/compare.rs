@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_take_turns_and_ratios_are_those_of_pairs() {
+    fn targets_alternate_and_ratios_are_pairwise() {
         let (comparison, order) = compare(&[100, 300, 200], &[100, 100, 50]);
         let comparison = comparison.unwrap();
         assert_eq!(order, "ababab");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_goes_away_leaves_the_pairs_before() {
+    fn target_that_goes_away_leaves_the_pairs_before() {
         let (comparison, order) = compare(&[100, 300, 200], &[50]);
         let comparison = comparison.unwrap();
         assert_eq!(order, "abab");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_was_never_there_is_a_failure() {
+    fn target_that_was_never_there_is_a_failure() {
         let (comparison, order) = compare(&[100], &[]);
         assert!(comparison.is_err());
         assert_eq!(order, "ab");

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_are_drawn_with_the_probability_of_the_law() {
+    fn ranks_are_drawn_with_probability_of_law() {
         let (count, theta) = (1000_u64, 0.99);
         let zipf = Zipf::new(count, theta);
         let mut rng = Rng::with_seed(7);
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_key_has_the_lowest_rank() {
+    fn newest_key_has_the_lowest_rank() {
         let chooser = KeyChooser::new(1000, Distribution::Latest { theta: 0.99 });
         assert!(chooser.goes_by_age());
         let mut rng = Rng::with_seed(1);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_a_fixed_width_and_forget_the_one_before() {
+    fn keys_have_fixed_width_and_forget_one_before() {
         let mut key = KeyBuffer::new(Sizes::Fixed(16), 1);
         assert_eq!(key.write(999_999_999_999), b"key:999999999999");
         assert_eq!(key.write(12), b"key:000000000012");

@@ -135,8 +135,9 @@ mod tests {
         }
     }
 
+    /// Poisson arrivals keep the rate and vary as much as they should.
     #[test]
-    fn poisson_arrivals_keep_the_rate_and_vary_as_much_as_they_should() {
+    fn poisson_arrivals_keep_rate_and_variance() {
         let all = starts(schedule(Arrivals::Poisson, (0, 1)), 100_000);
         let gaps: Vec<f64> = all.windows(2).map(|pair| pair[1] - pair[0]).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_is_found_by_its_address_or_by_any_address() {
+    fn listener_is_found_by_exact_or_wildcard_address() {
         assert_eq!(inodes(TCP, "127.0.0.1:6379"), [11111]);
         assert_eq!(inodes(TCP, "127.0.0.1:6380"), [22222]);
         assert_eq!(inodes(TCP, "10.1.2.3:6379"), Vec::<u64>::new());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_for_a_cpu_is_the_second_field() {
+    fn wait_for_a_cpu_is_the_second_field() {
         assert_eq!(parse_cpu_wait("5000 1500 7\n"), Some(Duration::from_nanos(1500)));
         assert_eq!(parse_cpu_wait(""), None);
     }
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cpu_model_is_read_from_cpuinfo() {
+    fn cpu_model_is_read_from_cpuinfo() {
         let text = "processor\t: 0\nmodel name\t: Some CPU @ 2GHz\n";
         assert_eq!(parse_cpu_model(text).as_deref(), Some("Some CPU @ 2GHz"));
     }

@@ -95,7 +95,7 @@ mod tests {
     use crate::record::Answer;
 
     #[test]
-    fn the_line_tells_rate_latencies_errors_and_what_is_left() {
+    fn progress_line_shows_rate_latency_and_errors() {
         let now = Instant::now();
         let timeline = Timeline::new(now - Duration::from_secs(2));
         let mut feed = timeline.feed();
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_told_of_a_warm_up() {
+    fn warm_up_prints_no_progress() {
         let timeline = Timeline::new(Instant::now() + Duration::from_secs(60));
         let progress = Progress::new(Goal::Requests(5));
         assert_eq!(progress.line(&timeline, Instant::now()), "warming up, 60 s left");

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_equal_those_of_the_sorted_latencies_to_three_digits() {
+    fn percentiles_are_exact_to_three_digits() {
         let mut rng = fastrand::Rng::with_seed(3);
         let mut sorted: Vec<u64> =
             (0..50_000).map(|_| (1000.0 / (1.0 - rng.f64()).powf(1.5)) as u64 + 50).collect();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_ends_at_the_largest_and_never_falls() {
+    fn curve_ends_at_the_largest_and_never_falls() {
         let mut latencies = Latencies::new();
         (1..=100_000).for_each(|it| latencies.record(Duration::from_nanos(it * 100)));
         let curve = latencies.curve();

@@ -271,7 +271,7 @@ mod tests {
     /// 100 ms without service at 2000 requests a second: 200 are late, the first by 100 ms and each
     /// by half a millisecond less than the one before.
     #[test]
-    fn a_stall_of_a_known_length_delays_as_many_requests_as_were_due_within() {
+    fn stall_delays_all_requests_due_within_it() {
         const EXPECTED: [u64; 3] = [40, 80, 120];
         let mut seen = Vec::new();
         // Other load on this machine delays requests, too: one run with little of it is enough to

@@ -169,20 +169,20 @@ mod tests {
     }
 
     #[test]
-    fn the_expansion_meets_the_table() {
+    fn expansion_meets_the_table() {
         let steps = (8..13).map(|it| t_quantile(it) - t_quantile(it + 1)).collect::<Vec<_>>();
         assert!(steps.is_sorted_by(|a, b| a > b), "{steps:?}");
     }
 
     #[test]
-    fn an_even_number_of_figures_has_its_median_between() {
+    fn even_number_of_figures_has_its_median_between() {
         let spread = Spread { median: 2.5, min: 1.0, max: 4.0 };
         assert_eq!(Spread::of([4.0, 1.0, 3.0, 2.0]), Some(spread));
         assert_eq!(Spread::of([]), None);
     }
 
     #[test]
-    fn an_interval_is_that_of_a_worked_example() {
+    fn interval_is_that_of_a_worked_example() {
         // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, deviation 0.1, error 0.1 / sqrt 3, t 4.302653.
         let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0))).unwrap();
         let reach = 4.302_653 * 0.1 / 3.0_f64.sqrt();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn one_pair_decides_nothing_and_no_pair_is_nothing() {
+    fn single_pair_gives_no_verdict() {
         let ratio = Ratio::of([(3.0, 2.0)]).unwrap();
         assert_eq!((ratio.mean, ratio.verdict), (1.5, Verdict::Undecidable));
         assert_eq!((ratio.interval_low, ratio.interval_high), (None, None));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_figures_without_noise_do_not_differ_and_others_do() {
+    fn noiseless_figures_differ_only_when_unequal() {
         let verdict = |a| Ratio::of([(a, 2.0); 5]).unwrap().verdict;
         assert_eq!(verdict(2.0), Verdict::NoDifference);
         assert_eq!(verdict(2.1), Verdict::Higher);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_sides_seem_to_differ_once_in_twenty_comparisons() {
+    fn false_positive_rate_is_five_percent() {
         for pair_count in [2, 5, 20] {
             let missed = 1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
             assert!((0.04..0.06).contains(&missed), "{pair_count} pairs: {missed}");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_of_three_noises_is_found() {
+    fn difference_of_three_noises_is_found() {
         assert!(share(&verdicts(5, 515.0, 500.0), Verdict::Higher) > 0.9);
         assert!(share(&verdicts(5, 500.0, 515.0), Verdict::Lower) > 0.9);
         assert!(share(&verdicts(10, 515.0, 500.0), Verdict::Higher) > 0.999);

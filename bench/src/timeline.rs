@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_add_up_in_the_points_in_which_requests_ended() {
+    fn timeline_sums_threads_by_completion_time() {
         let timeline = Timeline::new(Instant::now());
         for thread in 0..2 {
             let mut feed = timeline.feed();
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_shows_as_points_without_requests() {
+    fn pause_shows_as_points_without_requests() {
         let timeline = Timeline::new(Instant::now());
         let mut feed = timeline.feed();
         feed.record(timeline.origin(), millis(1), Answer::Done);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_that_is_not_over_is_not_told() {
+    fn point_that_is_not_over_is_not_told() {
         let timeline = Timeline::new(Instant::now());
         let mut feed = timeline.feed();
         feed.record(timeline.origin() + millis(150), millis(1), Answer::Done);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_is_about_the_last_second() {
+    fn latest_is_about_the_last_second() {
         let timeline = Timeline::new(Instant::now());
         let mut feed = timeline.feed();
         assert_eq!(timeline.latest(timeline.origin() + millis(50)), None);

@@ -52,7 +52,7 @@ fn servers_that_cannot_be_reached_are_told() {
 }
 
 #[test]
-fn a_server_of_another_protocol_is_told() {
+fn server_of_another_protocol_is_told() {
     // A responder speaks RESP, and not the protocol of memcached.
     let server = command("other", "");
     let arguments = ["run", "memcached://127.0.0.1:{port}", "--cmd", &server];
@@ -60,7 +60,7 @@ fn a_server_of_another_protocol_is_told() {
 }
 
 #[test]
-fn errors_above_the_bound_fail_the_run_and_keep_its_figures() {
+fn excess_errors_fail_the_run_with_figures() {
     // The reply to WAIT is not a number, so every write counts as refused.
     let server = command("errors", "");
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
@@ -75,7 +75,7 @@ fn errors_above_the_bound_fail_the_run_and_keep_its_figures() {
 }
 
 #[test]
-fn a_server_that_dies_under_way_leaves_a_partial_result() {
+fn server_that_dies_under_way_leaves_partial_result() {
     let server = command("dying", "die-after=3000");
     let arguments = ["run", "--cmd", &server];
     let line = format!("{SMALL} --json -").replace("50ms", "20s");
@@ -88,7 +88,7 @@ fn a_server_that_dies_under_way_leaves_a_partial_result() {
 }
 
 #[test]
-fn a_signal_ends_a_measurement_with_what_there_is() {
+fn signal_ends_a_measurement_with_what_there_is() {
     let server = command("long", "");
     let line = format!("{SMALL} --json -").replace("50ms", "600s");
     let failed = started("long", &["run", "--cmd", &server], &line, |program| {

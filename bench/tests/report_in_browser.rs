@@ -264,7 +264,7 @@ fn everything() -> Page {
 const DRAWN_COUNT: usize = 4;
 
 #[test]
-fn a_page_with_everything_loads_without_a_complaint() {
+fn page_with_everything_loads_without_a_complaint() {
     let html = render(&everything());
     if let Some(path) = std::env::var_os("KEEP_PAGE") {
         std::fs::write(Path::new(&path), &html).unwrap();
@@ -275,7 +275,7 @@ fn a_page_with_everything_loads_without_a_complaint() {
 }
 
 #[test]
-fn a_script_that_throws_is_noticed() {
+fn script_that_throws_is_noticed() {
     let html = render(&everything());
     let thrown = with_script(&html, "throw new Error('on purpose')");
     let Some(seen) = seen(&thrown) else { return };
@@ -285,7 +285,7 @@ fn a_script_that_throws_is_noticed() {
 }
 
 #[test]
-fn a_script_that_ends_early_is_noticed() {
+fn script_that_ends_early_is_noticed() {
     let html = render(&everything());
     let broken = html.replacen("\"use strict\";", "throw new Error('on purpose');", 1);
     let Some(seen) = seen(&broken) else { return };
@@ -294,7 +294,7 @@ fn a_script_that_ends_early_is_noticed() {
 }
 
 #[test]
-fn what_the_policy_refuses_is_noticed() {
+fn content_policy_violations_are_noticed() {
     let html = render(&everything());
     for smuggled in [
         "<img src=\"http://192.0.2.1/x.png\" alt=\"\">",
@@ -311,7 +311,7 @@ fn what_the_policy_refuses_is_noticed() {
 }
 
 #[test]
-fn a_plot_that_is_missing_is_noticed() {
+fn plot_that_is_missing_is_noticed() {
     let mut page = everything();
     page.sections.retain(|it| !matches!(it, Section::Plot(plot) if plot.title.contains("time")));
     let Some(seen) = seen(&render(&page)) else { return };
@@ -423,13 +423,13 @@ const RUN_PLOTS: [&str; 4] =
     ["All requests", "Each operation", "Answered requests over time", "Latency over time"];
 
 #[test]
-fn the_page_of_a_run_loads() {
+fn page_of_a_run_loads() {
     let html = page_of(&["run", "in-core", "--duration", "300ms"]);
     assert_page(&html, &RUN_PLOTS, &["The engine ran in this process", "One request in 64"]);
 }
 
 #[test]
-fn the_page_of_an_open_loop_shows_service_time() {
+fn page_of_an_open_loop_shows_service_time() {
     let responder = Responder::start();
     let html = page_of(&["run", &responder.address, "--rate", "2000", "--duration", "300ms"]);
     let words = ["service time, from the actual start", "sent late by", "Client and server"];
@@ -437,7 +437,7 @@ fn the_page_of_an_open_loop_shows_service_time() {
 }
 
 #[test]
-fn the_page_of_a_comparison_loads() {
+fn page_of_a_comparison_loads() {
     let responder = Responder::start();
     let html =
         page_of(&["compare", "in-core", &responder.address, "--pairs", "5", "--duration", "200ms"]);
@@ -452,7 +452,7 @@ fn the_page_of_a_comparison_loads() {
 }
 
 #[test]
-fn the_page_of_a_sweep_loads() {
+fn page_of_a_sweep_loads() {
     let responder = Responder::start();
     let sweep = ["sweep", &responder.address, "--duration", "50ms", "--knob", "pipeline=1,16"];
     let plots = ["Rate by pipeline", "Latency by pipeline", "CPU time of the server by pipeline"];
@@ -468,7 +468,7 @@ fn the_page_of_a_sweep_loads() {
 }
 
 #[test]
-fn the_page_of_a_search_for_a_knee_loads() {
+fn page_of_a_search_for_a_knee_loads() {
     let responder = Responder::start();
     let knee = ["--knee", "1s", "--knee-start", "500", "--knee-precision", "1"];
     // With one connection, few points are needed before it or the generator limits the rate.
@@ -526,7 +526,7 @@ fn cluster_report() -> ClusterReport {
 }
 
 #[test]
-fn the_page_of_a_cluster_loads() {
+fn page_of_a_cluster_loads() {
     let html = render(&cluster_report().page());
     let plots = [
         "All requests",

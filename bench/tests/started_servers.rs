@@ -28,7 +28,7 @@ fn await_running(mark: &str, count: usize) {
 const SMALL: &str = "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
 
 #[test]
-fn a_server_is_started_loaded_and_stopped() {
+fn server_is_started_loaded_and_stopped() {
     let run = bench(
         "plain",
         &["run", "--cmd", &command("plain", "")],
@@ -42,7 +42,7 @@ fn a_server_is_started_loaded_and_stopped() {
 }
 
 #[test]
-fn the_time_of_all_processes_of_a_side_counts() {
+fn time_of_all_processes_of_a_side_counts() {
     let (first, second) =
         (command("several", ""), command("several", "").replace("{port}", "{port2}"));
     let run =
@@ -53,7 +53,7 @@ fn the_time_of_all_processes_of_a_side_counts() {
 }
 
 #[test]
-fn both_sides_of_a_comparison_are_started_and_stopped() {
+fn both_sides_of_comparison_are_started_and_stopped() {
     let server = command("sides", "");
     let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
     let run = bench("sides", &arguments, &format!("{SMALL} --json -"));
@@ -77,15 +77,16 @@ fn bad_input_is_one_line() {
     run("run --server-cpus 4000 --cmd no-{port}").fails_with("cannot start `no-");
 }
 
+/// A server that ends at once is told with its last words.
 #[test]
-fn a_server_that_ends_at_once_is_told_with_its_last_words() {
+fn early_exit_shows_the_last_output() {
     let run = bench("exits", &["run", "--cmd", &command("exits", "exit")], SMALL);
     run.fails_with("ended before it was ready (exit status: 3); it said: ");
     run.fails_with("out of luck");
 }
 
 #[test]
-fn a_server_that_never_listens_is_stopped() {
+fn server_that_never_listens_is_stopped() {
     let line =
         format!("{SMALL} --server-start-timeout 300ms").replace("--server-start-timeout 5s", "");
     bench("deaf", &["run", "--cmd", &command("deaf", "deaf")], &line)
@@ -95,14 +96,14 @@ fn a_server_that_never_listens_is_stopped() {
 }
 
 #[test]
-fn a_second_side_that_fails_takes_the_first_with_it() {
+fn second_side_that_fails_takes_first_with_it() {
     let (good, bad) = (command("second", ""), command("second", "exit"));
     bench("second", &["compare", "--a-cmd", &good, "--b-cmd", &bad], SMALL)
         .fails_with("out of luck");
 }
 
 #[test]
-fn a_server_that_dies_under_way_leaves_a_partial_comparison() {
+fn server_that_dies_under_way_leaves_partial_comparison() {
     let (good, bad) = (command("dies", ""), command("dies", "die-after=3000"));
     let line = format!("{SMALL} --pairs 100 --rate 5000 --arrivals fixed");
     let run = bench("dies", &["compare", "--a-cmd", &good, "--b-cmd", &bad], &line);
@@ -113,7 +114,7 @@ fn a_server_that_dies_under_way_leaves_a_partial_comparison() {
 }
 
 #[test]
-fn a_signal_ends_a_comparison_with_what_there_is() {
+fn signal_ends_a_comparison_with_what_there_is() {
     for (mark, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
         let server = command(mark, "");
         let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
@@ -127,7 +128,7 @@ fn a_signal_ends_a_comparison_with_what_there_is() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_for_a_server() {
+fn signal_ends_the_wait_for_a_server() {
     let server = command("wait", "deaf");
     let run = started("wait", &["run", "--cmd", &server], SMALL, |program| {
         await_running("wait", 1);
@@ -136,8 +137,9 @@ fn a_signal_ends_the_wait_for_a_server() {
     run.fails_with("interrupted by a signal");
 }
 
+/// A server that ignores the request to end is killed with what it forked.
 #[test]
-fn a_server_that_ignores_the_request_to_end_is_killed_with_what_it_forked() {
+fn stubborn_server_is_killed_with_its_children() {
     let script =
         format!("trap '' TERM; {} & {}", command("stubborn", "deaf"), command("stubborn", ""));
     let directory = tempfile::tempdir().unwrap();
@@ -148,8 +150,9 @@ fn a_server_that_ignores_the_request_to_end_is_killed_with_what_it_forked() {
     run.succeeds();
 }
 
+/// A server that makes itself a daemon is refused and ended.
 #[test]
-fn a_server_that_makes_itself_a_daemon_is_refused_and_ended() {
+fn daemonizing_server_is_refused_and_ended() {
     let script = format!("setsid {} &", command("daemon", ""));
     let directory = tempfile::tempdir().unwrap();
     let path: PathBuf = directory.path().join("server.sh");

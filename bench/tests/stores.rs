@@ -69,7 +69,7 @@ fn each_store_answers_as_it_should() {
 }
 
 #[test]
-fn a_thread_sees_what_another_was_answered() {
+fn thread_sees_what_another_was_answered() {
     for (_, open) in STORES {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&options(directory.path(), Durability::Commit)).unwrap();
@@ -82,7 +82,7 @@ fn a_thread_sees_what_another_was_answered() {
 }
 
 #[test]
-fn a_store_that_is_opened_again_has_what_was_answered() {
+fn reopened_store_has_all_answered_writes() {
     for (name, open) in STORES {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&options(directory.path(), Durability::Commit)).unwrap();
@@ -144,7 +144,7 @@ fn each_store_is_loaded_and_measured() {
 }
 
 #[test]
-fn what_a_store_has_not_is_refused() {
+fn unsupported_store_features_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     for line in ["--mix incr=1", "--ttl 5s"] {
         let measure = measure_options(line);

@@ -34,7 +34,7 @@ fn each_combination_of_the_knobs_is_a_point() {
 }
 
 #[test]
-fn a_server_is_started_anew_when_its_command_line_changes() {
+fn changed_command_line_restarts_the_server() {
     let server = command("anew", "busy-us={cost}");
     let line = format!("{SMALL} --load --knob cost=1,300 --knob pipeline=1,2 --json -");
     let run = bench("anew", &["sweep", "--cmd", &server], &line);
@@ -48,7 +48,7 @@ fn a_server_is_started_anew_when_its_command_line_changes() {
 }
 
 #[test]
-fn the_knee_of_a_slow_server_is_found() {
+fn knee_of_a_slow_server_is_found() {
     // Five milliseconds for each request: 200 a second, however they come.
     let server = command("knee", "busy-us=5000");
     let line = format!("{SMALL} --knee 50ms --knee-start 10 --arrivals fixed --json -")
@@ -65,7 +65,7 @@ fn the_knee_of_a_slow_server_is_found() {
 }
 
 #[test]
-fn what_cannot_be_swept_is_one_line() {
+fn invalid_sweep_is_one_error_line() {
     let run = |line: &str| bench("nothing", &[], line);
     run("sweep resp://127.0.0.1:1").fails_with("nothing to sweep: give --knob NAME=LIST");
     run("sweep resp://127.0.0.1:1 --knob speed=1").fails_with("unknown knob speed: known are");
@@ -79,7 +79,7 @@ fn what_cannot_be_swept_is_one_line() {
 }
 
 #[test]
-fn a_server_that_dies_under_way_leaves_a_partial_sweep() {
+fn server_that_dies_under_way_leaves_partial_sweep() {
     let server = command("sweep-dies", "die-after=600");
     let line = format!("{SMALL} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
     let run = bench("sweep-dies", &["sweep", "--cmd", &server], &line);
@@ -87,8 +87,9 @@ fn a_server_that_dies_under_way_leaves_a_partial_sweep() {
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
 }
 
+/// A server that cannot be started again leaves a partial sweep.
 #[test]
-fn a_server_that_cannot_be_started_again_leaves_a_partial_sweep() {
+fn failed_restart_leaves_a_partial_sweep() {
     let server = command("sweep-exit", "{manner}");
     let line = format!("{SMALL} --knob manner=busy-us=1,exit,busy-us=2");
     let run = bench("sweep-exit", &["sweep", "--cmd", &server], &line);
@@ -98,7 +99,7 @@ fn a_server_that_cannot_be_started_again_leaves_a_partial_sweep() {
 }
 
 #[test]
-fn a_signal_ends_a_sweep_with_what_there_is() {
+fn signal_ends_a_sweep_with_what_there_is() {
     let server = command("sweep-term", "");
     let line = format!("{SMALL} --knob pipeline=1..200+1");
     let run = started("sweep-term", &["sweep", "--cmd", &server], &line, |program| {

@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reading_follows_the_wall_clock() {
+    fn reading_follows_the_wall_clock() {
         let wall = WallTime::from_millis(1_700_000_000_000);
         assert_eq!(clock().tick(wall).timestamp.wall(), wall);
     }
 
     #[test]
-    fn an_observed_timestamp_is_exceeded() {
+    fn observed_timestamp_is_exceeded() {
         let mut clock = clock();
         let wall = WallTime::from_millis(1_000);
         let remote = Timestamp(Timestamp::from_wall(wall + DRIFT_MAX).0 + 7);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_of_its_own_is_passed_however_far_ahead() {
+    fn own_timestamp_is_passed_however_far_ahead() {
         let mut clock = clock();
         let own = Timestamp::last_of(WallTime::from_millis(1 << 40));
         clock.pass(own);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_beyond_the_drift_bound_changes_nothing() {
+    fn timestamp_beyond_the_drift_bound_changes_nothing() {
         let mut clock = clock();
         let wall = WallTime::from_millis(1_000);
         let ahead = DRIFT_MAX + Duration::from_millis(1);

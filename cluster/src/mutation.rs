@@ -222,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_archive_gives_back_the_mutation(
+        fn archive_gives_back_the_mutation(
             key: Vec<u8>, value: Option<Vec<u8>>, timestamp: u64, node: u16,
             expires_at in proptest::option::of(0_u64..1 << 48),
         ) {
@@ -241,8 +241,9 @@ mod tests {
             prop_assert_eq!(access(&shifted[1..]), Ok(mutation));
         }
 
+        /// A draft differs from try to try in nothing but its version.
         #[test]
-        fn a_draft_differs_from_try_to_try_in_nothing_but_its_version(
+        fn retried_draft_differs_only_in_version(
             key: Vec<u8>, value: Option<Vec<u8>>, tries: Vec<(u64, u16)>,
             expires_at in proptest::option::of(0_u64..1 << 48),
         ) {
@@ -259,15 +260,16 @@ mod tests {
             }
         }
 
+        /// Arbitrary bytes are refused or are the archive of what is read.
         #[test]
-        fn arbitrary_bytes_are_refused_or_are_the_archive_of_what_is_read(bytes: Vec<u8>) {
+        fn arbitrary_bytes_are_refused_or_round_trip(bytes: Vec<u8>) {
             if let Ok(mutation) = access(&bytes) {
                 prop_assert_eq!(&encode(&mutation)[..], &bytes[..]);
             }
         }
 
         #[test]
-        fn a_damaged_archive_never_panics(at: usize, bit in 0..8) {
+        fn damaged_archive_never_panics(at: usize, bit in 0..8) {
             let mutation = Mutation {
                 key: b"key", value: Some(b"value"), version: Version::ZERO, expires_at: None,
             };

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_holds_is_counted_until_it_is_taken() {
+    fn probe_counts_until_it_is_taken() {
         drop(take());
         for number in 0..5 {
             probe!(number % 2 == 0, "an even number");

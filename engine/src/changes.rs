@@ -403,8 +403,9 @@ impl Iterator for BlockingChanges {
 mod tests {
     use super::*;
 
+    /// The text of a place is read again and no other.
     #[test]
-    fn the_text_of_a_place_is_read_again_and_no_other() {
+    fn position_round_trips_as_text() {
         let cursor = ChangeCursor { run_id: "ab12".to_owned(), next: vec![1, 77] };
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
         for text in ["", "ab12", ".1", "ab12.x", "ab12.1.", "ab12.-1"] {

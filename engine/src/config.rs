@@ -603,7 +603,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_option_is_read_back_from_its_own_text() {
+    fn options_round_trip_as_text() {
         let config = Config::default();
         let mut copy = Config::default();
         for option in OPTIONS {
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn the_printed_configuration_is_a_file_that_gives_the_same() {
+    fn printed_configuration_is_file_that_gives_same() {
         let mut config = Config::default();
         config.set("cpus", "0,2-3").unwrap();
         config.set("max_memory", "4GiB").unwrap();
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_option_is_refused_wherever_it_stands() {
+    fn unknown_option_is_refused_wherever_it_stands() {
         let mut config = Config::default();
         let error = config.set_from_toml("lisen = \"x\"", "file.toml").unwrap_err();
         assert!(error.to_string().starts_with("unknown option `lisen` in file.toml"), "{error}");
@@ -638,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_is_named_with_what_is_allowed() {
+    fn bad_value_is_named_with_what_is_allowed() {
         let bad = [
             ("listen", "nowhere"),
             ("listen", "unix:"),
@@ -688,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_booleans_need_no_quotes_in_the_file() {
+    fn numbers_and_booleans_need_no_quotes_in_file() {
         let mut config = Config::default();
         config.set_from_toml("cores = 3\ndebug_commands = true\nmax_clients = 7", "f").unwrap();
         assert_eq!(config.cores, Cores::Count(3));

@@ -151,14 +151,14 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_release_is_read_with_whatever_follows_it() {
+    fn kernel_release_is_read_with_whatever_follows_it() {
         assert_eq!(parse_release("6.18.44-fc-v769"), Some((6, 18, 44)));
         assert_eq!(parse_release("6.1"), Some((6, 1, 0)));
         assert_eq!(parse_release("unknown"), None);
     }
 
     #[test]
-    fn more_cores_than_there_are_and_none_are_refused_by_name() {
+    fn invalid_core_counts_are_refused_by_name() {
         let refused = |cores| choose(&cores).map(|places| places.cpus).unwrap_err().to_string();
         assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 asked for"));
         assert!(refused(Cores::Count(0)).starts_with("cores: 0 asked for"));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seat_is_free_again_when_its_engine_has_ended() {
+    fn processor_is_freed_when_its_engine_ends() {
         let cpu = 1_000_000 + usize::try_from(std::process::id()).unwrap();
         let seat = take_seat(cpu, 0);
         assert!(seat.is_some() && take_seat(cpu, 0).is_none());

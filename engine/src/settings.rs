@@ -197,8 +197,9 @@ fn apply(runtime: &mut Runtime, changes: &NewValues) {
 mod tests {
     use super::*;
 
+    /// A configuration that is read again changes what can be changed.
     #[test]
-    fn a_configuration_that_is_read_again_changes_what_can_be_changed() {
+    fn reload_applies_the_changeable_options() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
         let mut config =
             block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.clone())).unwrap();

@@ -439,8 +439,9 @@ impl Drop for Pins<'_> {
 mod tests {
     use super::*;
 
+    /// A name made of the time is one and says when.
     #[test]
-    fn a_name_made_of_the_time_is_one_and_says_when() {
+    fn default_snapshot_name_tells_its_time() {
         let name = name_of(WallTime::from_millis(1_795_305_600_123));
         assert_eq!(name, "2026-11-22T00-00-00.123Z");
         assert_eq!(SnapshotName::new(&name).unwrap().as_str(), name);

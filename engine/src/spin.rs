@@ -133,8 +133,9 @@ fn look<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
 mod tests {
     use super::*;
 
+    /// Who looks in vain tries again only now and then until it pays.
     #[test]
-    fn who_looks_in_vain_tries_again_only_now_and_then_until_it_pays() {
+    fn useless_spinning_backs_off_until_it_pays() {
         let mut spin = AdaptiveSpin::default();
         for _ in 0..10 {
             assert!(spin.may_look());

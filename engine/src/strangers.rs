@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn full_room_loses_the_oldest_of_the_fullest_address() {
+    fn full_room_loses_oldest_of_fullest_address() {
         let mut strangers = strangers();
         for (key, address) in [(1, "10.0.0.2"), (2, "10.0.0.1"), (3, "10.0.0.1"), (4, "10.0.0.3")] {
             assert_eq!(strangers.admit(at(0), key, from(address)), NOBODY);

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_changes_once_and_only_for_another() {
+    fn key_changes_once_and_only_for_another() {
         let (one, other) = (TokenKey::new([1; 16]), TokenKey::new([2; 16]));
         let keys = TokenKeys::new(one.clone());
         keys.join(&one);

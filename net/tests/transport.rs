@@ -134,24 +134,24 @@ fn quic_keeps_the_contract() {
 }
 
 #[test]
-fn a_transport_of_another_crate_keeps_the_contract() {
+fn transport_of_another_crate_keeps_the_contract() {
     contract::check(&Relay::transport(Fault::None));
 }
 
 #[test]
 #[should_panic(expected = "order: this byte is another one")]
-fn a_transport_that_swaps_two_pieces_is_convicted() {
+fn transport_that_swaps_two_pieces_is_convicted() {
     contract::check(&Relay::transport(Fault::Swaps));
 }
 
 #[test]
 #[should_panic(expected = "back-pressure: nobody reads, and all is taken")]
-fn a_transport_that_takes_what_nobody_reads_is_convicted() {
+fn transport_that_takes_what_nobody_reads_is_convicted() {
     contract::check(&Relay::transport(Fault::Hoards));
 }
 
 #[test]
 #[should_panic(expected = "half-open: ")]
-fn a_transport_that_closes_both_ways_at_once_is_convicted() {
+fn contract_convicts_transport_without_half_close() {
     contract::check(&Relay::transport(Fault::Slams));
 }

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_too_slow_is_told_what_there_still_is() {
+    fn slow_follower_learns_the_oldest_position() {
         let (mut log, reader) = change_log(0);
         let (first, value) = (reader.next(), [7; 1_000]);
         for timestamp in 1..=1_000 {

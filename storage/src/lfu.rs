@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_any_more_is_forgotten() {
+    fn unused_keys_are_forgotten() {
         let mut sketch = Sketch::new(Some(64 << 10));
         for _ in 0..15 {
             sketch.record(token(1));
@@ -201,8 +201,9 @@ mod tests {
         assert!(sketch.frequency(token(2)) > 8);
     }
 
+    /// The often used stand out among the keys the sketch is for.
     #[test]
-    fn the_often_used_stand_out_among_the_keys_the_sketch_is_for() {
+    fn frequent_keys_stand_out() {
         let mut sketch = Sketch::new(Some(1 << 20));
         let key_count = (1 << 20) / RECORD_BYTES_TYPICAL;
         for round in 0..10 {
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sketch_is_a_small_part_of_the_bound() {
+    fn sketch_is_a_small_part_of_the_bound() {
         for bound in [1 << 20, 1 << 27, 1 << 30] {
             let sketch = Sketch::new(Some(bound));
             assert!(sketch.bytes() <= bound / 30);
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_sketch_is_not_written_before_it_is_used() {
+    fn large_sketch_is_untouched_until_used() {
         let mut sketch = Sketch::new(Some(1 << 40));
         assert!(sketch.bytes() >= 64 << 20);
         let before = resident_pages(&sketch.words);

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_read_as_it_is_written() {
+    fn table_is_read_as_it_is_written() {
         let table =
             parse("# c\n=== one\n> SET \"a b\\x00\" x{ab*2}y\n< +OK|\n<! -ERR x|\n> QUIT\n<x\n");
         assert_eq!(table.len(), 1);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_stands_for_what_varies() {
+    fn pattern_stands_for_what_varies() {
         assert!(is_like(":*|", ":12|"));
         assert!(is_like("$*|id=*|", "$9|id=4 x|"));
         assert!(!is_like(":*|", "+OK|"));

@@ -112,7 +112,7 @@ const OF_DEBIAN: [(&str, &[&str], &[&str]); 4] = [
 ];
 
 #[test]
-fn programs_in_php_ruby_go_and_the_shell_work_unchanged() {
+fn php_ruby_go_and_shell_clients_work() {
     for (language, is_there, program) in OF_DEBIAN {
         if has_worked(language, Command::new(is_there[0]).args(&is_there[1..])) {
             let mut command = Command::new(program[0]);

@@ -46,8 +46,9 @@ fn wait_until_still(programs: &[&Program]) {
     });
 }
 
+/// An idle node leaves the processor alone whatever its durability and its way to sleep.
 #[test]
-fn an_idle_node_leaves_the_processor_alone_whatever_its_durability_and_its_way_to_sleep() {
+fn idle_node_uses_no_processor() {
     let place = tempfile::tempdir().unwrap();
     let mut programs = Vec::new();
     for durability in ["commit", "interval:200ms", "none"] {

@@ -25,7 +25,7 @@ fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
 }
 
 #[test]
-fn what_was_acknowledged_outlives_the_process() {
+fn acknowledged_writes_survive_kills() {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let summary = three_rounds(arguments("file", processors.min(2)));
     let summary = summary.unwrap_or_else(|failure| panic!("{failure}"));
@@ -34,13 +34,13 @@ fn what_was_acknowledged_outlives_the_process() {
 }
 
 #[test]
-fn what_was_acknowledged_outlives_the_process_in_trees_too() {
+fn acknowledged_writes_survive_kills_on_lsm() {
     let summary = three_rounds(arguments("lsm", 1)).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(summary.acknowledged_count > 0, "{summary:?}");
 }
 
 #[test]
-fn a_store_that_keeps_nothing_is_found_out() {
+fn store_that_keeps_nothing_is_found_out() {
     let failure = three_rounds(vec!["--storage".to_owned(), "memory".to_owned()]).unwrap_err();
     let is_loss = failure.contains("holds nothing, but") && failure.contains("was acknowledged");
     assert!(is_loss, "{failure}");

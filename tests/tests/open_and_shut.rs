@@ -22,8 +22,9 @@ fn live(round: usize) {
     node.stop();
 }
 
+/// Many lives of a node leave no descriptor no thread and no memory.
 #[test]
-fn many_lives_of_a_node_leave_no_descriptor_no_thread_and_no_memory() {
+fn reopening_leaks_no_descriptor_thread_or_memory() {
     // This also creates everything that exists once per process.
     (0..6).for_each(live);
     let (descriptors, threads) = (descriptor_count(), thread_count());

@@ -201,7 +201,7 @@ fn no_function_is_too_long() {
 }
 
 #[test]
-fn nothing_is_left_over() {
+fn sources_have_no_leftovers() {
     let leftovers = [concat!("todo", "!("), concat!("unimplemented", "!("), concat!("dbg", "!(")];
     let mut found = Vec::new();
     for (name, text) in sources() {
@@ -216,7 +216,7 @@ fn nothing_is_left_over() {
 }
 
 #[test]
-fn everything_is_plain_text() {
+fn sources_are_plain_text() {
     let mut all = sources();
     for extension in ["toml", "md", "txt"] {
         for package in PACKAGES {
@@ -235,7 +235,7 @@ fn everything_is_plain_text() {
 }
 
 #[test]
-fn unsafe_code_is_allowed_room_by_room_and_for_a_reason() {
+fn unsafe_code_needs_a_reason_per_room() {
     for (name, level) in [
         ("bench", "forbid"),
         ("cluster", "forbid"),
@@ -297,7 +297,7 @@ fn sockets_and_files_are_where_the_readme_says() {
 }
 
 #[test]
-fn the_top_level_is_what_the_design_says() {
+fn top_level_is_what_the_design_says() {
     let listed = std::process::Command::new("git").args(["ls-files"]).current_dir(root()).output();
     let Some(listed) = listed.ok().filter(|it| it.status.success()) else {
         gridkv_tests::process::say("SKIPPED: not a git checkout");
@@ -327,14 +327,14 @@ fn examples(readme: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_translated_readme_has_the_same_commands() {
+fn translated_readme_has_the_same_commands() {
     assert!(examples("README.md").len() > 40);
     assert_eq!(examples("README.md"), examples("README.zh.md"));
 }
 
 /// The mutants are run by hand: see `tests/mutants.sh`.
 #[test]
-fn the_planted_bugs_fit_the_sources() {
+fn planted_bugs_fit_the_sources() {
     let mut found = BTreeMap::new();
     files(&root().join("tests/mutants"), "patch", &mut found);
     let fits = |name: &String| {

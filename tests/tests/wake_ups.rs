@@ -25,7 +25,7 @@ fn two_sides(node: &Node) -> (Vec<String>, [Client; 2]) {
 }
 
 #[test]
-fn each_request_to_the_other_core_is_answered_at_once() {
+fn forwarded_request_wakes_the_other_core() {
     let node = Node::on_two_cores();
     let (keys, mut clients) = two_sides(&node);
     soak(2_000, |number| {
@@ -38,7 +38,7 @@ fn each_request_to_the_other_core_is_answered_at_once() {
 }
 
 #[test]
-fn each_command_in_several_steps_goes_on_at_once() {
+fn multi_step_command_continues_at_once() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
@@ -56,8 +56,9 @@ fn each_command_in_several_steps_goes_on_at_once() {
     }
 }
 
+/// Each call of the embedded api is answered at once.
 #[test]
-fn each_call_of_the_embedded_api_is_answered_at_once() {
+fn embedded_call_wakes_its_core() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let store = node.engine.handle().blocking();
@@ -69,7 +70,7 @@ fn each_call_of_the_embedded_api_is_answered_at_once() {
 }
 
 #[test]
-fn a_core_that_waits_for_a_task_still_hears_its_clients() {
+fn core_awaiting_a_task_hears_its_clients() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let (mut sleeper, mut other) = (node.connect(), node.connect());
     sleeper.send(&["DEBUG", "SLEEP", "3600"]);
@@ -82,8 +83,9 @@ fn a_core_that_waits_for_a_task_still_hears_its_clients() {
     node.stop();
 }
 
+/// A core that spins before it sleeps loses no message either.
 #[test]
-fn a_core_that_spins_before_it_sleeps_loses_no_message_either() {
+fn spinning_core_loses_no_message() {
     for idle in ["spin:50us", "poll"] {
         let node = Node::open(with(builder(SHAPES[1]), "idle", idle));
         let (keys, mut clients) = two_sides(&node);

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_lasts_until_the_next_event() {
+    fn effect_lasts_until_the_next_event() {
         let points = points(&[100.0, 100.0, 100.0, 10.0, 0.0, 95.0, 100.0, 100.0, 90.0, 100.0]);
         let events = [done(3.2, "kill node 2"), done(7.0, "restart node 2")];
         let effects = of(&events, &points);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_come_back_is_not_said_to() {
+    fn missing_recovery_is_not_reported_as_one() {
         let effects = of(&[done(2.0, "kill node 1")], &points(&[100.0, 100.0, 0.0, 0.0, 99.0]));
         assert_eq!(effects[0].seconds_until_back, None);
         assert_eq!(effects[0].seconds_without_answers, 2.0);

@@ -201,8 +201,9 @@ mod tests {
         assert_eq!(due(9), None);
     }
 
+    /// A node that is upgraded is left by its clients first.
     #[test]
-    fn a_node_that_is_upgraded_is_left_by_its_clients_first() {
+    fn upgraded_node_loses_its_clients_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
         assert!(faults.drain_nodes());
         let events = std::iter::from_fn(|| faults.next_due(Duration::from_secs(9)));
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_happen_is_refused() {
+    fn impossible_faults_are_refused() {
         for (line, expected) in [
             ("5s:kill:4", "there are nodes 1 to 3, not 4"),
             ("5s:kill:0", "there are nodes 1 to 3, not 0"),

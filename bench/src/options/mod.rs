@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn options_go_before_what_a_workload_by_name_says() {
+    fn options_go_before_what_workload_by_name_says() {
         let workload = |line| parse(line).unwrap().measure.workload.workload().unwrap();
         let named = workload("--workload ycsb-d");
         let preset = Preset::named("ycsb-d").unwrap();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_told_with_what_is_known() {
+    fn unknown_option_lists_the_known_ones() {
         let error = parse("--workload ycsb-g").unwrap_err();
         assert!(error.contains("there are ycsb-a, ycsb-b"), "{error}");
         let mix = |line| parse(line).unwrap().measure.workload.workload().unwrap_err();
@@ -213,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_makes_an_open_loop() {
+    fn rate_makes_an_open_loop() {
         let pace = parse("--rate 5e4 --arrivals fixed").unwrap().measure.pace();
         assert_eq!(pace, Pace::Open { rate: 50_000.0, arrivals: Arrivals::Fixed });
     }
 
     #[test]
-    fn targets_have_the_options_that_make_sense_for_them() {
+    fn targets_have_options_that_make_sense_for_them() {
         let (in_core, embedded) = (TargetName::InCore, TargetName::Embedded);
         let resp = TargetName::Remote("resp://host:1".to_owned());
         for (line, target, expected) in [

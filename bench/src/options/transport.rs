@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_a_name_and_an_address() {
+    fn target_is_a_name_and_an_address() {
         let address = SocketAddr::from(([127, 0, 0, 1], 7));
         let expected = TransportTarget { name: "quic".to_owned(), address };
         assert_eq!(target("quic://127.0.0.1:7"), Ok(expected));

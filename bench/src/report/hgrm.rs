@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_that_of_the_java_library() {
+    fn layout_is_that_of_the_java_library() {
         let text = text(&histogram(&[1_000, 2_000, 2_000, 4_000]), MICROSECONDS);
         let expected = "       Value     Percentile TotalCount 1/(1-Percentile)
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_recorded_is_a_table_without_lines() {
+    fn empty_histogram_is_an_empty_table() {
         let text = text(&histogram(&[]), MICROSECONDS);
         assert_eq!(text.lines().count(), 5);
         assert!(text.contains("#[Max     =        0.000, Total count    =            0]"));

@@ -143,8 +143,9 @@ fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
     }
 }
 
+/// Figures are counted per answered request and rates without errors.
 #[test]
-fn figures_are_counted_per_answered_request_and_rates_without_errors() {
+fn figures_count_only_answered_requests() {
     let figures = Figures::new(&measurement());
     assert_eq!(figures.rate, Some(40.0));
     assert_eq!(figures.requests, 80);
@@ -155,7 +156,7 @@ fn figures_are_counted_per_answered_request_and_rates_without_errors() {
 }
 
 #[test]
-fn what_was_not_measured_is_absent() {
+fn unmeasured_figures_are_absent() {
     let nothing = Measurement {
         recorder: Recorder::default(),
         window: Duration::ZERO,
@@ -168,8 +169,9 @@ fn what_was_not_measured_is_absent() {
     }
 }
 
+/// Overhead is growth beyond the payload of a target that was empty.
 #[test]
-fn overhead_is_growth_beyond_the_payload_of_a_target_that_was_empty() {
+fn overhead_is_growth_beyond_the_payload() {
     let overhead = |was_empty| {
         LoadMemory::new(1_000_000, 1_180_000, &workload(), was_empty).overhead_bytes_per_key
     };
@@ -185,7 +187,7 @@ fn fields(report: &impl Serialize) -> Vec<String> {
 }
 
 #[test]
-fn the_form_of_the_json_is_stable() {
+fn form_of_the_json_is_stable() {
     assert_fields(&run_report(), "run_fields.txt");
     assert_fields(&compare_report(1), "compare_fields.txt");
 }
@@ -213,7 +215,7 @@ fn compare_report(pair_count: usize) -> CompareReport {
 }
 
 #[test]
-fn a_comparison_says_in_words_what_it_can_tell() {
+fn comparison_says_in_words_what_it_can_tell() {
     let words = |pair_count| {
         let table = text::comparison_table(&compare_report(pair_count));
         let line = table.lines().find(|it| it.starts_with("A / B req/s")).unwrap().to_owned();
@@ -248,8 +250,9 @@ fn response_and_service_time_stand_side_by_side() {
     }
 }
 
+/// Each operation has a line and the workload is told in words.
 #[test]
-fn each_operation_has_a_line_and_the_workload_is_told_in_words() {
+fn report_names_each_operation_and_the_workload() {
     let table = text::run_table(&run_report());
     let names: Vec<&str> = table
         .lines()
@@ -264,7 +267,7 @@ fn each_operation_has_a_line_and_the_workload_is_told_in_words() {
 }
 
 #[test]
-fn a_partial_result_is_marked() {
+fn partial_result_is_marked() {
     let mut report = run_report();
     assert!(!text::run_table(&report).contains("PARTIAL"));
     report.figures.partial = Some("host died".to_owned());
@@ -281,7 +284,7 @@ fn short_latencies_keep_their_digits() {
 }
 
 #[test]
-fn no_column_of_a_table_runs_into_the_next() {
+fn no_column_of_table_runs_into_next() {
     let table = text::run_table(&run_report());
     let line = table.lines().find(|it| it.starts_with("  all")).unwrap();
     let cells: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -328,12 +331,12 @@ fn sweep_report() -> SweepReport {
 }
 
 #[test]
-fn the_form_of_the_json_of_a_sweep_is_stable() {
+fn form_of_json_of_sweep_is_stable() {
     assert_fields(&sweep_report(), "sweep_fields.txt");
 }
 
 #[test]
-fn the_form_of_the_json_of_a_cluster_is_stable() {
+fn form_of_json_of_cluster_is_stable() {
     let figures = Figures::new(&measurement());
     let events = vec![Done { at_seconds: 1.0, what: "kill node 2".to_owned() }];
     let report = ClusterReport {
@@ -352,7 +355,7 @@ fn the_form_of_the_json_of_a_cluster_is_stable() {
 }
 
 #[test]
-fn a_sweep_tells_its_knee_and_what_fails_above() {
+fn sweep_tells_its_knee_and_what_fails_above() {
     let table = text::sweep_table(&sweep_report());
     let end: Vec<&str> = table.lines().rev().take(2).collect();
     assert_eq!(end[1], "knee of pipeline=8: 1000 req/s, p99.9 500.0 us (1 points); measured twice");
@@ -361,7 +364,7 @@ fn a_sweep_tells_its_knee_and_what_fails_above() {
 }
 
 #[test]
-fn the_best_point_is_one_without_errors() {
+fn best_point_is_one_without_errors() {
     let point = |completed: u64, is_faulty: bool| {
         let mut point = sweep_report().points.remove(0);
         point.figures.rate = Some(completed as f64);
@@ -397,12 +400,12 @@ fn notes_come_in_order_of_their_weight() {
 }
 
 #[test]
-fn a_run_without_a_flaw_has_no_warning() {
+fn run_without_a_flaw_has_no_warning() {
     assert_eq!(notes_of(&run_report(), NoteKind::Warning), Vec::<String>::new());
 }
 
 #[test]
-fn whatever_distorts_figures_is_a_warning() {
+fn distorted_figures_carry_a_warning() {
     type Distort = fn(&mut RunReport);
     let distorted: [(&str, Distort); 6] = [
         ("were busy nearly all the time", |it| {
@@ -431,8 +434,9 @@ fn whatever_distorts_figures_is_a_warning() {
     }
 }
 
+/// An open loop polls and warns only when it sends late.
 #[test]
-fn an_open_loop_polls_and_warns_only_when_it_sends_late() {
+fn open_loop_warns_only_when_late() {
     let mut report = run_report();
     report.setting.load.pace = "open";
     report.figures.generator.as_mut().unwrap().busy_share = 1.0;
@@ -444,7 +448,7 @@ fn an_open_loop_polls_and_warns_only_when_it_sends_late() {
 }
 
 #[test]
-fn keys_that_are_missing_are_told_by_their_cause() {
+fn missing_keys_are_reported_with_their_cause() {
     let mut report = run_report();
     report.figures.missing_keys = 20;
     assert!(notes_of(&report, NoteKind::Warning)[0].contains("although all were loaded"));
@@ -457,7 +461,7 @@ fn keys_that_are_missing_are_told_by_their_cause() {
 }
 
 #[test]
-fn what_holds_for_several_runs_is_one_note() {
+fn repeated_notes_are_merged() {
     let mut report = compare_report(5);
     for run in report.comparison.a.iter_mut().chain(report.comparison.b.first_mut()) {
         run.generator.as_mut().unwrap().busy_share = 0.99;
@@ -468,8 +472,9 @@ fn what_holds_for_several_runs_is_one_note() {
     assert!(notes[0].ends_with(end), "{notes:?}");
 }
 
+/// No line but the command and the errors is wider than a terminal.
 #[test]
-fn no_line_but_the_command_and_the_errors_is_wider_than_a_terminal() {
+fn report_fits_the_terminal() {
     let mut report = compare_report(5);
     report.setting.workload.distribution = "a distribution with many words ".repeat(8);
     for table in [text::comparison_table(&report), text::sweep_table(&sweep_report())] {

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parent_stands_behind_any_name() {
+    fn parent_stands_behind_any_name() {
         assert_eq!(parent("9 (a) b) S 12 7 7 0"), Some(12));
         assert_eq!(parent("9 (a"), None);
     }

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_of_a_group_lives_until_it_is_a_zombie() {
+    fn member_of_group_lives_until_it_is_zombie() {
         let group = Pid::from_raw(7).unwrap();
         assert_eq!(is_live_member("9 (a) b) S 1 7 7 0", group), Some(true));
         assert_eq!(is_live_member("9 (a) b) Z 1 7 7 0", group), Some(false));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ignores_the_request_is_killed() {
+    fn process_that_ignores_the_request_is_killed() {
         let pids =
             run_and_stop("trap '' TERM; echo $$ > $1; echo ready; while :; do sleep 1; done");
         assert_eq!(pids.len(), 1);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_forks_ends_with_it() {
+    fn forked_children_end_with_the_server() {
         let script = "(trap '' TERM; sleep 100) & sleep 100 & echo $$ $! > $1; echo ready; wait";
         let pids = run_and_stop(script);
         assert_eq!(pids.len(), 2);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_runs_on_the_cpus_it_is_pinned_to() {
+    fn process_runs_on_cpus_it_is_pinned_to() {
         let directory = tempfile::tempdir().unwrap();
         let output = directory.path().join("output");
         let words = ["grep", "Cpus_allowed_list", "/proc/self/status"].map(str::to_owned);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_quotes_the_last_lines_on_one() {
+    fn error_quotes_the_last_lines_on_one() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), format!("{}\none\n\n two\x1b \nthree\n", "x".repeat(5000))).unwrap();
         assert_eq!(tail(file.path()).unwrap(), "one | two? | three");

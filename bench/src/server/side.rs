@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commands_of_a_side_share_its_placeholders() {
+    fn commands_of_a_side_share_its_placeholders() {
         let layout = layout(
             "auto",
             &["a {port} {dir}", "b {port} {port2} {dir}", "c {port}", "d {port3} {dir2}"],
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_side_has_a_target_or_a_command() {
+    fn side_has_a_target_or_a_command() {
         let error = side("auto", &[]).unwrap_err().to_string();
         let expected =
             "nothing to load as A: name a target, or a command that starts one (--a-cmd)";
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_goes_with_the_side() {
+    fn directory_goes_with_the_side() {
         let layout = layout("auto", &["x {dir}"]);
         let path = layout.directory.as_ref().unwrap().path().to_owned();
         assert!(path.join("dir").is_dir());
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_at_once_is_told_with_its_last_words() {
+    fn early_exit_shows_the_last_output() {
         let layout = layout("auto", &["sh -c 'echo out of luck >&2; exit 3' {port}"]);
         let error = layout.start().unwrap_err().to_string();
         assert!(error.contains("ended before it was ready (exit status: 3)"), "{error}");
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_listens_is_stopped() {
+    fn server_that_never_listens_is_stopped() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("pid");
         let line = format!("sh -c 'echo $$ > {}; exec sleep 100' {{port}}", file.display());

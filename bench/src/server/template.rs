@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn braces_round_anything_but_a_name_stand_for_themselves() {
+    fn braces_round_anything_but_name_stand_for_themselves() {
         for text in ["{}", "{a b}", "{\"a\": {port2", "}{", "{1}", "{{"] {
             let command: CommandTemplate = format!("x '{text}'").parse().unwrap();
             assert_eq!(command.fill(&values()).unwrap(), ["x", text]);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_placeholder_is_named_with_the_known_ones() {
+    fn unknown_placeholder_is_named_with_the_known_ones() {
         let command: CommandTemplate = "x --p={prot}".parse().unwrap();
         assert_eq!(
             command.fill(&values()).unwrap_err().to_string(),
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_is_whole_and_names_a_program() {
+    fn command_line_is_whole_and_names_a_program() {
         for text in ["", "  ", "x 'y", "'' x", "# nothing"] {
             assert!(text.parse::<CommandTemplate>().is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_target_may_have_placeholders() {
+    fn target_may_have_placeholders() {
         let target = |text: &str| text.parse::<TargetTemplate>().unwrap().fill(&values());
         let resp = |address: &str| TargetName::Remote(format!("resp://{address}"));
         assert_eq!(target("auto").unwrap(), resp("127.0.0.1:7000"));

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_knob_changes_the_option_of_its_name() {
+    fn knob_changes_the_option_of_its_name() {
         let mut measure = parse_measure("resp://h:1", "--connections 3 --engine durability=none");
         for (name, value) in [
             ("pipeline", "7"),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_knob_without_effect_is_refused() {
+    fn knob_without_effect_is_refused() {
         let none = BTreeSet::new();
         let ok = |name: &str, target: &TargetName, line: &str| {
             check(name, target, &parse_measure("in-core", line), &none)

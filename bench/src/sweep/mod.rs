@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_knob_varies_within_the_first() {
+    fn second_knob_varies_within_the_first() {
         let options = options("resp://h:1 --knob pipeline=1,8 --knob threads=1..2+1");
         let plan = Plan::new(&options).unwrap();
         let pairs: Vec<_> =
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_swept_is_refused_with_a_reason() {
+    fn invalid_sweep_is_refused_with_a_reason() {
         for (line, expected) in [
             ("resp://h:1", "nothing to sweep"),
             ("resp://h:1 --knob speed=1", "unknown knob speed"),
@@ -340,8 +340,9 @@ mod tests {
         }
     }
 
+    /// A generator that is busy and late or starved is at its limit.
     #[test]
-    fn a_generator_that_is_busy_and_late_or_starved_is_at_its_limit() {
+    fn late_or_starved_generator_counts_as_saturated() {
         use crate::record::Recorder;
         use crate::target::{GeneratorCost, Measurement};
 

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_is_answered_in_each_style_of_calls() {
+    fn each_call_style_answers_every_request() {
         for line in [
             "-n 501 --threads 2",
             "-n 2003 --calls async -P 16",

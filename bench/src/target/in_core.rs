@@ -410,8 +410,9 @@ mod tests {
         InCoreTarget::new(options.workload.workload().unwrap(), options)
     }
 
+    /// Every request is made on the shard that owns its key.
     #[test]
-    fn every_request_is_made_on_the_shard_that_owns_its_key() {
+    fn requests_run_on_the_owning_shard() {
         for line in ["-n 10007", "-n 10007 --batch 16", "-n 20011 --engine shards=3 --reads 1"] {
             let line = format!("{line} --keys 1000 --load --growth --report-rss --warmup 5ms");
             let mut target = target(&line);
@@ -429,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_rested_is_loaded_again() {
+    fn engine_that_rested_is_loaded_again() {
         let mut target = target("-n 1000 --keys 100 --load --reads 1 --warmup 0s");
         target.prepare().unwrap();
         for _ in 0..2 {

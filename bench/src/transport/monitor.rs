@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_differences_of_what_a_peer_has_counted() {
+    fn rates_are_differences_of_what_peer_has_counted() {
         let page = |count: u32| {
             parse(&format!(
                 "# TYPE gridkv_cluster_peer_links gauge\ngridkv_cluster_peer_links{{peer=\"b\"}} 2\n\

@@ -144,8 +144,9 @@ impl Mix {
 mod tests {
     use super::*;
 
+    /// Every operation has a place and a name of its own.
     #[test]
-    fn every_operation_has_a_place_and_a_name_of_its_own() {
+    fn operations_have_distinct_places_and_names() {
         for (place, (operation, _)) in Operation::NAMED.iter().enumerate() {
             assert_eq!(operation.index(), place);
         }

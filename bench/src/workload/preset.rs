@@ -54,8 +54,9 @@ impl Preset {
 mod tests {
     use super::*;
 
+    /// Names are known in capitals too and others are not.
     #[test]
-    fn names_are_known_in_capitals_too_and_others_are_not() {
+    fn preset_names_ignore_case() {
         for name in NAMES {
             assert_eq!(Preset::named(name).unwrap().name, name);
         }

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_the_mean_and_the_bounds_that_they_tell() {
+    fn sizes_have_mean_and_bounds_that_they_tell() {
         for text in ["64", "16-1024", "64:90,4096:10", "lognormal:200:1:100000"] {
             let (sizes, drawn) = drawn(text);
             assert_eq!(sizes.to_string(), text);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_a_log_normal_is_the_one_asked_for() {
+    fn median_of_log_normal_is_one_asked_for() {
         let (_, drawn) = drawn("lognormal:200:0.5:100000");
         assert!(drawn[DRAWS / 2].abs_diff(200) <= 2, "{}", drawn[DRAWS / 2]);
         // One sigma above the median are 84.13 %.

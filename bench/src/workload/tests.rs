@@ -34,7 +34,7 @@ fn draw(generator: &mut Generator, count: usize) -> Vec<Owned> {
 }
 
 #[test]
-fn a_seed_and_a_stream_determine_every_request() {
+fn seed_and_a_stream_determine_every_request() {
     for is_distinct in [false, true] {
         let workload = Workload { is_distinct, ..workload() };
         let first = draw(&mut workload.requests(part(3)), 1000);
@@ -87,7 +87,7 @@ fn values_do_not_repeat() {
 }
 
 #[test]
-fn what_was_drawn_can_be_had_again() {
+fn drawn_requests_are_repeatable() {
     let mut generator = Workload { is_distinct: true, ..workload() }.requests(part(0));
     for _ in 0..100 {
         let request = generator.draw();
@@ -100,7 +100,7 @@ fn what_was_drawn_can_be_had_again() {
 }
 
 #[test]
-fn threads_insert_different_keys_and_read_only_what_is_there() {
+fn threads_insert_distinct_keys_and_read_existing() {
     let mix = Mix::new(&[(Operation::Get, 0.5), (Operation::Insert, 0.5)]).unwrap();
     let distribution = Distribution::Latest { theta: 0.99 };
     let workload = Workload { mix, distribution, ..workload() };
@@ -123,7 +123,7 @@ fn threads_insert_different_keys_and_read_only_what_is_there() {
 }
 
 #[test]
-fn the_newest_keys_are_read_most() {
+fn newest_keys_are_read_most() {
     let mix = Mix::new(&[(Operation::Get, 0.5), (Operation::Insert, 0.5)]).unwrap();
     let distribution = Distribution::Latest { theta: 0.99 };
     let workload = Workload { mix, distribution, ..workload() };

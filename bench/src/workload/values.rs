@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_determines_the_bytes() {
+    fn number_determines_the_bytes() {
         for is_distinct in [false, true] {
             let mut values = Values::new(1, 100, is_distinct);
             let id = ValueId { number: 77, len: 100 };

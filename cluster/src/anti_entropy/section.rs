@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_are_what_this_node_keeps_and_each_has_one_set() {
+    fn sections_cover_own_slots_by_replica_set() {
         for (count, replica_count) in [(1, 3), (3, 3), (5, 3), (6, 2), (4, 1)] {
             let view = view(count, replica_count, 1);
             let shards: Vec<ShardRange> = (0..3).map(|shard| ShardRange::new(shard, 3)).collect();
@@ -247,8 +247,9 @@ mod tests {
         }
     }
 
+    /// As many peers are heard as have each acknowledged write among them.
     #[test]
-    fn as_many_peers_are_heard_as_have_each_acknowledged_write_among_them() {
+    fn heard_peers_intersect_every_write_quorum() {
         let of_five = |merged: &[Merged]| {
             let shards = [ShardRange::WHOLE];
             let mut section =

@@ -199,7 +199,7 @@ fn behind(count: u16) -> Topology {
 }
 
 #[test]
-fn an_empty_node_is_filled_and_a_full_one_asks_little() {
+fn empty_node_fills_and_full_asks_little() {
     let all = copies(20_000);
     let mut cluster =
         Cluster::new(behind(3), &[Copies::default(), all.clone(), all.clone()], Timestamp::ZERO);
@@ -237,7 +237,7 @@ fn differences_are_found_wherever_they_are() {
 
 /// A node that returns asks for newer records first, which are hardly more than those it has missed.
 #[test]
-fn who_was_away_fetches_what_it_has_missed() {
+fn returning_node_fetches_missed_writes() {
     let mut all = copies(50_000);
     let stale = all.clone();
     let tokens: Vec<Token> = all.0.keys().copied().collect();
@@ -255,7 +255,7 @@ fn who_was_away_fetches_what_it_has_missed() {
 }
 
 #[test]
-fn a_peer_that_comes_back_is_compared_with_after_a_while() {
+fn returning_peer_is_compared_after_a_delay() {
     let all = copies(1_000);
     let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
     cluster.run();
@@ -274,7 +274,7 @@ fn a_peer_that_comes_back_is_compared_with_after_a_while() {
 
 /// Two of three copies were acknowledged, and one of them may have been this node's.
 #[test]
-fn a_node_that_is_behind_hears_as_many_as_must_know_each_acknowledged_write() {
+fn lagging_node_hears_enough_peers() {
     let all = copies(100);
     let three = [Copies::default(), all.clone(), all];
     let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
@@ -288,7 +288,7 @@ fn a_node_that_is_behind_hears_as_many_as_must_know_each_acknowledged_write() {
 }
 
 #[test]
-fn where_all_may_lack_something_all_are_heard() {
+fn lagging_replicas_all_hear_each_other() {
     let (mut one, mut other) = (copies(100), copies(100));
     one.0.insert(Token(5), version(7));
     other.0.insert(Token(6), version(8));
@@ -308,7 +308,7 @@ fn where_all_may_lack_something_all_are_heard() {
 }
 
 #[test]
-fn a_peer_that_does_not_answer_is_asked_again_later() {
+fn silent_peer_is_asked_again_later() {
     let mut cluster =
         Cluster::new(topology(2, 3), &[Copies::default(), copies(10)], Timestamp::ZERO);
     cluster.own.go_on(cluster.now, &cluster.copies[&1]);
@@ -322,7 +322,7 @@ fn a_peer_that_does_not_answer_is_asked_again_later() {
 
 /// After a round of the collection, deleted records are forgotten.
 #[test]
-fn a_round_is_over_when_all_copies_were_compared_in_it_with_all_others() {
+fn round_ends_when_all_copies_were_compared() {
     let all = copies(300);
     let mut cluster =
         Cluster::new(topology(3, 3), &[all.clone(), all.clone(), all], Timestamp::ZERO);
@@ -354,7 +354,7 @@ fn collected(topology: Topology, through: Version) -> Topology {
 /// Seed 0x6b0f7b: a deletion on disk was damaged, and the store found the deleted record again at
 /// its next start.
 #[test]
-fn what_was_deleted_does_not_come_back_where_the_deletion_is_lost() {
+fn lost_tombstone_revives_no_key() {
     let all = copies(300);
     let mut damaged = all.clone();
     damaged.0.extend([(Token(5), version(7)), (Token(6), version(9))]);
@@ -381,7 +381,7 @@ fn what_was_deleted_does_not_come_back_where_the_deletion_is_lost() {
 
 /// A newcomer fills its slots while a store that was set back has records that all others have deleted.
 #[test]
-fn old_records_come_only_from_who_knows_what_was_deleted() {
+fn old_records_need_a_source_knowing_deletions() {
     let all = copies(300);
     let deleted: Copies = Copies(Slot::all().map(|slot| (slot.first(), version(7))).collect());
     let mut set_back = all.clone();
@@ -412,8 +412,9 @@ fn old_records_come_only_from_who_knows_what_was_deleted() {
     assert!(deleted_count(&cluster) > 1_000);
 }
 
+/// No more is fetched in a second than is allowed.
 #[test]
-fn no_more_is_fetched_in_a_second_than_is_allowed() {
+fn fetching_keeps_its_rate_limit() {
     let rate = 100_000;
     let config = Config { rate: Some(rate), ..CONFIG };
     let all = copies(20_000);
@@ -436,7 +437,7 @@ fn no_more_is_fetched_in_a_second_than_is_allowed() {
 /// stay have merged the others. One of those was gone, and the next one had done its comparison
 /// earlier, for another reason.
 #[test]
-fn what_another_was_to_fill_is_filled_at_once_when_that_one_is_gone() {
+fn filling_takes_over_from_a_lost_filler() {
     let all = copies(1_000);
     let four = [all.clone(), all.clone(), all.clone(), all];
     let mut cluster = Cluster::new(topology(4, 4), &four, Timestamp::ZERO);
@@ -465,7 +466,7 @@ fn what_another_was_to_fill_is_filled_at_once_when_that_one_is_gone() {
 
 /// Seed 0x44abe1: a clock had gone back by an hour, and its node refused the records of all others as too new.
 #[test]
-fn a_node_whose_clock_is_behind_is_not_whole_by_refusing_what_others_have() {
+fn lagging_clock_does_not_fake_catching_up() {
     for is_clock_right in [true, false] {
         let all = copies(100);
         let three = [Copies::default(), all.clone(), all];
@@ -480,7 +481,7 @@ fn a_node_whose_clock_is_behind_is_not_whole_by_refusing_what_others_have() {
 
 /// Ranges of few versions would each cost a walk at both ends.
 #[test]
-fn records_from_catch_up_do_not_cut_the_missing_ones_into_pieces() {
+fn caught_up_records_split_no_missing_range() {
     let own = copies(1_000);
     let stretch = Stretch { first: Token::MIN, last: Token(u64::MAX) };
     let first_question = |newer_than| {

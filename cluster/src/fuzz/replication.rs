@@ -373,7 +373,7 @@ fn fuzz_whatever_a_replica_is_asked_it_answers() {
 }
 
 #[test]
-fn fuzz_whatever_a_coordinator_is_answered_its_operations_end_once() {
+fn fuzz_coordinator_operations_end_once() {
     super::run!(2_000, 1_500, |source| {
         let mut rig = Rig::new(source);
         while !source.is_empty() {

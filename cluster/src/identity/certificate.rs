@@ -106,8 +106,9 @@ mod tests {
         Identity::from_secret([seed; 32])
     }
 
+    /// A certificate is for one node of one cluster by one key.
     #[test]
-    fn a_certificate_is_for_one_node_of_one_cluster_by_one_key() {
+    fn certificate_binds_node_cluster_and_key() {
         let (key, node) = (identity(1), identity(2).public());
         let certificate = Certificate::issue(&key, node, "blue");
         assert!(certificate.certifies(key.public(), node, "blue"));
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_comes_back_from_its_text_and_its_bytes() {
+    fn certificate_round_trips_as_text_and_bytes() {
         let certificate = Certificate::issue(&identity(1), identity(2).public(), "blue");
         assert_eq!(Certificate::from_bytes(certificate.to_bytes()), certificate);
         assert_eq!(format!("{certificate}\n").parse(), Ok(certificate));
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_with_any_byte_changed_certifies_nothing() {
+    fn certificate_with_any_byte_changed_certifies_nothing() {
         let (key, node) = (identity(1), identity(2).public());
         let bytes = Certificate::issue(&key, node, "blue").to_bytes();
         for at in 0..bytes.len() {

@@ -109,17 +109,17 @@ fn whoever_sends_datagrams(source: &mut Source<'_>) {
 }
 
 #[test]
-fn fuzz_whoever_shakes_hands_nobody_untrusted_is_let_in() {
+fn fuzz_handshake_admits_no_untrusted_peer() {
     fuzz::run!(150, 200, whoever_shakes_hands);
 }
 
 #[test]
-fn fuzz_whoever_sends_datagrams_they_are_taken_once_and_of_the_trusted_only() {
+fn fuzz_datagrams_are_trusted_and_taken_once() {
     fuzz::run!(150, 200, whoever_sends_datagrams);
 }
 
 #[test]
-fn fuzz_arbitrary_bytes_are_no_reason_and_no_certificate() {
+fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
     let valid = Refusal::of_distrust(trust::Distrust::NotListed, identity(2).public());
     fuzz::run!(2_000, 200, |source| {
         let mut bytes = valid.encode().unwrap_or_default();

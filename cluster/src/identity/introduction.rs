@@ -278,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_introduction_comes_back(
+        fn introduction_comes_back(
             mode in proptest::sample::select(&MODES[..]),
             ip: IpAddr,
             port: u16,
@@ -295,7 +295,7 @@ mod tests {
         }
 
         #[test]
-        fn what_can_be_read_has_one_form(at: prop::sample::Index, byte: u8) {
+        fn introduction_has_one_encoding(at: prop::sample::Index, byte: u8) {
             let address = "10.0.0.1:7000".parse().unwrap();
             let mut bytes = introduction(Mode::Certified, address, "blue").encode();
             let at = at.index(bytes.len());
@@ -318,8 +318,9 @@ mod tests {
         }
     }
 
+    /// A message that is too short or too long is refused.
     #[test]
-    fn a_message_that_is_too_short_or_too_long_is_refused() {
+    fn introduction_of_wrong_length_is_refused() {
         let bytes = introduction(Mode::Certified, "[::1]:1".parse().unwrap(), "blue").encode();
         for len in 0..bytes.len() {
             let cut = Introduction::decode(Kind::Initiator, &bytes[..len]);

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_makes_the_same_identity_each_time() {
+    fn secret_makes_the_same_identity_each_time() {
         let identity = Identity::from_secret([7; 32]);
         assert_eq!(identity.secret(), &[7; 32]);
         let public = "ea4a6c63e29c520abef5507b132ec5f9954776aebebe7b92421eea691446d22c";
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_comes_back_from_its_text() {
+    fn public_key_comes_back_from_its_text() {
         let public = Identity::from_secret([8; 32]).public();
         assert_eq!(public.to_string().parse(), Ok(public));
         assert_eq!("".parse::<PublicKey>(), Err(KeyError));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_signs_and_only_what_was_signed() {
+    fn only_owner_signs_and_only_what_was_signed() {
         let (identity, other) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
         let signature = identity.sign(&[9; 32]);
         assert!(identity.public().has_signed(&[9; 32], &signature));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_small_order_signs_nothing() {
+    fn key_of_small_order_signs_nothing() {
         // The neutral element as key and as nonce, with the scalar 0, is valid for every message if
         // verification is not strict.
         let mut point = [0; 32];
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_not_printed() {
+    fn secret_is_not_printed() {
         let identity = Identity::from_secret([0x5a; 32]);
         assert!(!format!("{identity:?}").contains(&hex::encode(identity.secret())));
     }

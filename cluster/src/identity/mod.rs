@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_node_is_found_at_the_start() {
+    fn certificate_of_another_node_is_found_at_start() {
         let (cluster_key, identity) =
             (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
         let local = |node: &Identity, name: &str, cluster: &str| Local {

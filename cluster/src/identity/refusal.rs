@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_other_end_hears_the_reason() {
+    fn other_end_hears_the_reason() {
         let key = PublicKey([1; 32]);
         let told = [
             (Refusal::Version { version: 9 }, Reason::Version { version: VERSION }),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_not_answered() {
+    fn refusal_is_not_answered() {
         assert_eq!(Refusal::ByPeer(Reason::Own).encode(), None);
         assert_eq!(Refusal::decode(&[4, 200, 7, 0, 0, 0, 0, 0]), Some(Reason::Unknown(200)));
         assert_eq!(Refusal::decode(&[4, 2, 1, 0, 0, 0, 0]), None);

@@ -128,8 +128,9 @@ mod tests {
         Identity::from_secret([seed; 32])
     }
 
+    /// A list trusts those on it whatever certificate they show.
     #[test]
-    fn a_list_trusts_those_on_it_whatever_certificate_they_show() {
+    fn trust_list_ignores_certificates() {
         let certificate = Certificate::issue(&identity(9), identity(3).public(), "blue");
         let trust = Trust::Keys(vec![identity(1).public(), identity(2).public()]);
         assert_eq!(trust.judge(identity(2).public(), None, "blue"), Ok(()));
@@ -137,8 +138,9 @@ mod tests {
         assert_eq!(trust.judge(stranger, Some(certificate), "blue"), Err(Distrust::NotListed));
     }
 
+    /// A cluster key trusts those it has certified for this cluster.
     #[test]
-    fn a_cluster_key_trusts_those_it_has_certified_for_this_cluster() {
+    fn cluster_key_trusts_its_own_certificates() {
         let (cluster_key, node) = (identity(9), identity(1).public());
         let certificate = Certificate::issue(&cluster_key, node, "blue");
         let trust = Trust::ClusterKeys { keys: vec![cluster_key.public()], certificate };

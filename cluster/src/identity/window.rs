@@ -79,8 +79,9 @@ mod tests {
     use super::*;
 
     proptest! {
+        /// A number is new once and not when it is too old.
         #[test]
-        fn a_number_is_new_once_and_not_when_it_is_too_old(
+        fn window_rejects_repeated_and_old_numbers(
             start in 200_u64..1_000,
             steps in proptest::collection::vec(0_u64..200, 1..100),
         ) {
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_edges_of_the_window_are_where_they_should_be() {
+    fn edges_of_window_are_where_they_should_be() {
         let mut window = Window::starting_at(100);
         assert!(!window.is_new(100));
         assert!(window.is_new(100 - 63));
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_filled_again_each_second() {
+    fn budget_is_filled_again_each_second() {
         let mut budget = Budget::default();
         let wall = WallTime::from_millis;
         assert_eq!([5_000, 5_500, 5_999].map(|it| budget.spend(wall(it), 2)), [true, true, false]);

@@ -216,7 +216,7 @@ impl Net {
 }
 
 #[test]
-fn nodes_find_each_other_and_all_are_told_the_same() {
+fn nodes_meet_and_agree_on_state() {
     let net = Net::three();
     for number in 1..=3 {
         let state = net.state(number);
@@ -232,7 +232,7 @@ fn nodes_find_each_other_and_all_are_told_the_same() {
 
 /// The host name of a seed may get another address while the node waits to be admitted.
 #[test]
-fn a_node_whose_seeds_are_found_elsewhere_asks_there() {
+fn node_whose_seeds_are_found_elsewhere_asks_there() {
     let mut net = Net::default();
     net.start(2, 1, None);
     net.handle(address(2), Input::Seeds(vec![address(8), address(9)]));
@@ -253,8 +253,9 @@ fn a_node_whose_seeds_are_found_elsewhere_asks_there() {
     assert!(net.nodes[&address(2)].member.needs_seeds());
 }
 
+/// Nothing is written from before a survey until it is decided.
 #[test]
-fn nothing_is_written_from_before_a_survey_until_it_is_decided() {
+fn survey_freezes_writes_until_the_decision() {
     let mut net = Net::three();
     net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Clear(1, 2)));
     net.run(Duration::from_secs(2));
@@ -266,8 +267,9 @@ fn nothing_is_written_from_before_a_survey_until_it_is_decided() {
     }
 }
 
+/// Who is gone is told as gone and who is back as back.
 #[test]
-fn who_is_gone_is_told_as_gone_and_who_is_back_as_back() {
+fn state_follows_members_leaving_and_returning() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.run(Duration::from_secs(10));
@@ -282,7 +284,7 @@ fn who_is_gone_is_told_as_gone_and_who_is_back_as_back() {
 
 /// Operations turn to other members long before a suspected one is declared dead.
 #[test]
-fn who_does_not_answer_is_told_as_suspected_before_it_is_told_as_gone() {
+fn silent_member_is_suspected_before_dead() {
     let mut net = Net::three();
     net.nodes.remove(&address(3));
     let mut waited = Duration::ZERO;
@@ -297,8 +299,9 @@ fn who_does_not_answer_is_told_as_suspected_before_it_is_told_as_gone() {
     assert!(state.suspected.contains(&gone) && state.alive.contains(&gone));
 }
 
+/// Who has lost its store says so until it was taken in again.
 #[test]
-fn who_has_lost_its_store_says_so_until_it_was_taken_in_again() {
+fn lost_store_is_reported_until_readmission() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.start(3, 2, kept);
@@ -325,8 +328,9 @@ fn outputs_are_polled_before_the_next_input() {
     node.member.handle(now, Input::Timeout);
 }
 
+/// Those whose seed is gone find each other by the topology that they have kept.
 #[test]
-fn those_whose_seed_is_gone_find_each_other_by_the_topology_that_they_have_kept() {
+fn members_without_seed_meet_by_stored_topology() {
     let mut net = Net::three();
     let kept = [1, 2, 3].map(|number| net.nodes.remove(&address(number)).unwrap().kept);
     net.packets.clear();
@@ -340,8 +344,9 @@ fn those_whose_seed_is_gone_find_each_other_by_the_topology_that_they_have_kept(
     }
 }
 
+/// Who was gone for so long that it is forgotten is not told as alive.
 #[test]
-fn who_was_gone_for_so_long_that_it_is_forgotten_is_not_told_as_alive() {
+fn forgotten_member_is_not_reported_alive() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.run(FORGET * 3);
@@ -356,7 +361,7 @@ fn who_was_gone_for_so_long_that_it_is_forgotten_is_not_told_as_alive() {
 
 /// The same command on a new disk: a node with a new identity at the address of a member.
 #[test]
-fn a_first_node_that_has_lost_its_directory_forms_no_second_cluster() {
+fn erased_first_node_forms_no_second_cluster() {
     let mut net = Net::three();
     let cluster = net.state(2).topology.cluster;
     net.nodes.remove(&address(1));
@@ -376,7 +381,7 @@ fn a_first_node_that_has_lost_its_directory_forms_no_second_cluster() {
 /// The others have declared it dead, and probe it only now and then; but they connect to it for as
 /// long as it is a member.
 #[test]
-fn who_is_dialled_by_a_member_of_a_live_cluster_forms_no_second_one() {
+fn dialled_node_forms_no_second_cluster() {
     let mut net = Net::three();
     net.nodes.remove(&address(1));
     net.run(Duration::from_secs(10));
@@ -392,7 +397,7 @@ fn who_is_dialled_by_a_member_of_a_live_cluster_forms_no_second_one() {
 
 /// A slow disk: nothing that depends on it is sent before the write ends, and probes go on meanwhile.
 #[test]
-fn nothing_that_depends_on_the_disk_is_done_before_it_is_there() {
+fn outputs_wait_for_the_state_on_disk() {
     let mut net = Net::three();
     let epoch = net.state(1).topology.epoch;
     net.is_disk_slow = true;
@@ -409,8 +414,9 @@ fn nothing_that_depends_on_the_disk_is_done_before_it_is_there() {
     assert!((1..=3).all(|number| net.state(number).topology.replica_count == 2));
 }
 
+/// Of what is to be kept while the disk is busy only the last is.
 #[test]
-fn of_what_is_to_be_kept_while_the_disk_is_busy_only_the_last_is() {
+fn busy_disk_gets_only_the_latest_state() {
     let mut net = Net::three();
     let (now, keep) = (net.now(), |number| MemberOutput::Keep(vec![number]));
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
@@ -432,8 +438,9 @@ fn of_what_is_to_be_kept_while_the_disk_is_busy_only_the_last_is() {
     assert_eq!(seen, Vec::<Vec<String>>::from(expected));
 }
 
+/// Who is silent for too long goes by itself and never one of the last.
 #[test]
-fn who_is_silent_for_too_long_goes_by_itself_and_never_one_of_the_last() {
+fn eviction_removes_silent_members_but_keeps_enough() {
     let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
     (1..=5).for_each(|number| net.start(number, 1, None));
     net.run(Duration::from_secs(10));
@@ -458,7 +465,7 @@ fn who_is_silent_for_too_long_goes_by_itself_and_never_one_of_the_last() {
 }
 
 #[test]
-fn nobody_goes_by_itself_whom_most_voters_hear() {
+fn eviction_spares_members_that_most_voters_hear() {
     let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
     (1..=4).for_each(|number| net.start(number, 1, None));
     net.run(Duration::from_secs(10));
@@ -477,7 +484,7 @@ fn nobody_goes_by_itself_whom_most_voters_hear() {
 
 /// It stands still, and the others were restarted: none of them has ever heard of it.
 #[test]
-fn who_was_never_heard_since_a_start_does_not_count_as_alive_for_long() {
+fn unheard_member_soon_stops_counting_as_alive() {
     let mut net = Net::three();
     let kept = [1, 2].map(|number| net.nodes.remove(&address(number)).unwrap().kept);
     net.nodes.remove(&address(3));
@@ -492,7 +499,7 @@ fn who_was_never_heard_since_a_start_does_not_count_as_alive_for_long() {
 /// Seed 0x43aea8: an operator saw that a member had left, and reused its machine. The only other
 /// member was killed before it had written that down, and knew the old member again.
 #[test]
-fn nobody_is_shown_a_topology_that_may_be_forgotten() {
+fn topology_is_shown_only_when_durable() {
     let mut net = Net::three();
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
@@ -604,7 +611,7 @@ fn members_follow_each_other_without_a_majority() {
 
 /// Its operator has given it the address of another member by mistake.
 #[test]
-fn members_stay_where_they_are_whoever_claims_their_address() {
+fn claimed_address_moves_no_member() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.start(3, 1, kept);

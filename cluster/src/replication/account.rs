@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_charged_until_their_last_holder_is_gone() {
+    fn charge_lasts_until_its_last_holder_drops() {
         let account = Account::default();
         let first = account.charge(10);
         let (second, copy) = (account.charge(5), Rc::clone(&first));

@@ -162,8 +162,9 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
 
+    /// What is missed while the log is being read is not forgotten.
     #[test]
-    fn what_is_missed_while_the_log_is_being_read_is_not_forgotten() {
+    fn write_missed_during_log_read_is_remembered() {
         let (mut catch_up, now) = (CatchUp::default(), Instant::ZERO);
         catch_up.missed(PEER, 5);
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_that_was_missed_counts() {
+    fn first_that_was_missed_counts() {
         let mut catch_up = CatchUp::default();
         for sequence in [7, 5, 9] {
             catch_up.missed(PEER, sequence);
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_fed_batch_by_batch_until_the_log_ends() {
+    fn catch_up_sends_batches_until_log_end() {
         let mut catch_up = CatchUp::default();
         catch_up.missed(PEER, 5);
         send(&mut catch_up, false, 2);
@@ -228,8 +229,9 @@ mod tests {
         assert_eq!(catch_up.lags().count(), 0, "what answers nothing changes nothing");
     }
 
+    /// A batch that was not confirmed is sent again after a pause.
     #[test]
-    fn a_batch_that_was_not_confirmed_is_sent_again_after_a_pause() {
+    fn unconfirmed_batch_is_sent_again() {
         for confirmed in [[true, false], [false, true], [false, false]] {
             let mut catch_up = CatchUp::default();
             catch_up.missed(PEER, 5);
@@ -245,8 +247,9 @@ mod tests {
         }
     }
 
+    /// A peer that is away is fed when it is back and holds up no other.
     #[test]
-    fn a_peer_that_is_away_is_fed_when_it_is_back_and_holds_up_no_other() {
+    fn absent_peer_delays_no_other_catch_up() {
         let mut catch_up = CatchUp::default();
         catch_up.missed(PEER, 5);
         catch_up.missed(OTHER, 6);
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_were_overwritten_are_counted_for_all_peers() {
+    fn overwritten_entries_count_for_all_peers() {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
             catch_up.missed(peer, 5);

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_counts_by_what_is_known_of_it() {
+    fn replica_counts_by_what_is_known_of_it() {
         // The columns: said yes, may say yes, may have done it, is settled, is to be asked again.
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
@@ -345,16 +345,18 @@ mod tests {
         }
     }
 
+    /// What is known of replicas that stay is kept and others are unasked.
     #[test]
-    fn what_is_known_of_replicas_that_stay_is_kept_and_others_are_unasked() {
+    fn remaining_replicas_keep_their_status() {
         let mut moving = targets(&[(1, Status::Yes), (2, Status::Asked), (3, FULL)]);
         moving.move_to(&set(&[3, 4, 1]));
         let after = [(3, FULL), (4, Status::Unsent), (1, Status::Yes)];
         assert_eq!(moving.nodes, targets(&after).nodes);
     }
 
+    /// A quorum is one of both sets and the set that lacks it is told.
     #[test]
-    fn a_quorum_is_one_of_both_sets_and_the_set_that_lacks_it_is_told() {
+    fn joint_quorum_names_the_lacking_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let mut moving = Targets::new(&ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
         let quorum = Quorum { present: 2, next: 2 };
@@ -372,8 +374,9 @@ mod tests {
         assert_eq!(moving.lack(quorum, |it| it == Status::Yes), None, "those two are in both");
     }
 
+    /// Of two sets the one that was too slow is counted.
     #[test]
-    fn of_two_sets_the_one_that_was_too_slow_is_counted() {
+    fn timeout_counts_the_slower_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let set = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
         let quorum = Quorum { present: 2, next: 2 };
@@ -390,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_refusal_is_told_in_words() {
+    fn last_refusal_is_told_in_words() {
         assert_eq!(targets(&[(1, Status::Yes), (2, Status::Outbid)]).refusal(), None);
         let refused = targets(&[(1, MOVED), (2, FULL), (3, Status::Yes)]);
         assert_eq!(refused.refusal(), Some(Reason::DiskFull));
@@ -400,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_copies_the_first_is_the_newest() {
+    fn first_equal_copy_counts_as_newest() {
         let told = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };

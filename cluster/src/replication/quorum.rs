@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moving_slot_needs_its_quorum_in_both_sets() {
+    fn moving_slot_needs_its_quorum_in_both_sets() {
         let moving = set(&[1, 2, 3], &[4, 2, 3]);
         for (level, count) in [(Level::One, 1), (Level::Quorum, 2), (Level::All, 3)] {
             let both = Quorum { present: count, next: count };
@@ -133,8 +133,9 @@ mod tests {
         assert_eq!(Quorum::to_read(Level::Quorum, &moving, RULE), both);
     }
 
+    /// A young cluster acknowledges nothing with fewer copies than it is to.
     #[test]
-    fn a_young_cluster_acknowledges_nothing_with_fewer_copies_than_it_is_to() {
+    fn young_cluster_keeps_its_minimum_of_copies() {
         let young = set(&[1], &[1]);
         for level in [Level::Quorum, Level::All, Level::Linearizable] {
             assert_eq!(Quorum::to_write(level, &young, RULE), Quorum::of(2), "{level:?}");
@@ -145,8 +146,9 @@ mod tests {
         assert_eq!(Quorum::to_write(Level::Quorum, &young, alone), Quorum::of(1));
     }
 
+    /// Reads and writes have a replica in common in a set of any size.
     #[test]
-    fn reads_and_writes_have_a_replica_in_common_in_a_set_of_any_size() {
+    fn read_and_write_quorums_always_intersect() {
         for (write, read) in (0..=6).flat_map(|write| (0..=6).map(move |read| (write, read))) {
             let told = |count: u8| (count > 0).then_some(count);
             let quorums = Quorums { write: told(write), read: told(read) };
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moving_slot_is_served_by_both_sets() {
+    fn moving_slot_is_served_by_both_sets() {
         let moving = set(&[1, 2, 3], &[4, 2, 3]);
         let is_served = |heard: &[u16]| MAJORITIES.are_met(&moving, 2, |it| heard.contains(&it.0));
         assert!(is_served(&[2, 3]) && is_served(&[1, 2, 4]));

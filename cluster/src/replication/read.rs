@@ -210,8 +210,9 @@ mod tests {
         ("decided", Some(value.to_vec()))
     }
 
+    /// The newest of as many distinct replicas as are needed is found.
     #[test]
-    fn the_newest_of_as_many_distinct_replicas_as_are_needed_is_found() {
+    fn read_finds_newest_of_distinct_replicas() {
         let mut read = read(2, false);
         assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING);
         assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING, "once");
@@ -221,8 +222,9 @@ mod tests {
         assert_eq!(outcome(&read.on_timeout()), PENDING);
     }
 
+    /// Of one version the copy with a value is found and only a newer one is kept.
     #[test]
-    fn of_one_version_the_copy_with_a_value_is_found_and_only_a_newer_one_is_kept() {
+    fn read_prefers_values_and_newer_versions() {
         let mut read = read(2, false);
         read.on_told(told(1, 5, None));
         assert!(read.wants(told(2, 5, Some(b"v")).rank));
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_agree_when_all_are_sure_of_one_version() {
+    fn replicas_agree_when_sure_of_one_version() {
         let agree = |second: ReplicaCopy| {
             let mut read = read(2, true);
             assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"v")))), PENDING);
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn fails_as_soon_as_too_few_can_tell_and_says_why() {
+    fn read_fails_early_without_enough_replicas() {
         let mut refused = read(2, false);
         let full = Status::No(Reason::Failed);
         assert_eq!(outcome(&refused.on_failure(NodeId(1), full)), PENDING);
@@ -266,8 +268,9 @@ mod tests {
         assert!(matches!(progress, ReadProgress::Failed(why) if why == too_few), "{progress:?}");
     }
 
+    /// When its time is up it says how many have told.
     #[test]
-    fn when_its_time_is_up_it_says_how_many_have_told() {
+    fn read_timeout_counts_the_answers() {
         let mut silent = read(2, false);
         silent.on_told(told(1, 5, None));
         let timed_out = Why::TimedOut { answered: 1, needed: 2 };
@@ -284,8 +287,9 @@ mod tests {
         );
     }
 
+    /// Who has told an older version is named once with the newest copy.
     #[test]
-    fn who_has_told_an_older_version_is_named_once_with_the_newest_copy() {
+    fn stale_replica_is_repaired_once() {
         let mut silent = read(2, false);
         silent.on_timeout();
         assert!(silent.take_stale().is_none(), "nobody has told anything");
@@ -299,8 +303,9 @@ mod tests {
         assert!(read.take_stale().is_none(), "they were mended");
     }
 
+    /// What was told before the replicas changed counts no more.
     #[test]
-    fn what_was_told_before_the_replicas_changed_counts_no_more() {
+    fn replica_change_voids_earlier_answers() {
         let mut read = read(2, false);
         read.on_told(told(1, 5, Some(b"v")));
         read.move_to(&set([1, 2, 3]));

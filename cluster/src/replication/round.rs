@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn is_made_of_the_newest_that_a_majority_of_distinct_replicas_tells() {
+    fn round_starts_from_newest_of_a_majority() {
         let mut round = preparing();
         assert_eq!(says(&round.on_promise(told(1, 7))), "pending");
         assert_eq!(says(&round.on_promise(told(1, 7))), "pending", "once");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn is_agreed_when_all_are_sure_of_one_version() {
+    fn round_is_agreed_when_all_are_sure() {
         let is_agreed = |second: ReplicaCopy| {
             let mut round = preparing();
             round.on_promise(told(1, 5));
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn is_done_when_a_majority_of_distinct_replicas_has_accepted() {
+    fn round_ends_when_a_majority_accepts() {
         let mut round = accepting();
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending");
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending", "once");
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn is_tried_again_where_a_larger_ballot_was_in_the_way_and_fails_elsewhere() {
+    fn round_retries_only_when_outbid() {
         let mut outbid = preparing();
         assert_eq!(says(&outbid.on_failure(NodeId(1), Status::Outbid)), "pending");
         assert_eq!(says(&outbid.on_failure(NodeId(2), Status::Outbid)), "outbid");
@@ -413,8 +413,9 @@ mod tests {
         assert_eq!(says(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
     }
 
+    /// Who may yet accept is waited for before a try is given up.
     #[test]
-    fn who_may_yet_accept_is_waited_for_before_a_try_is_given_up() {
+    fn round_waits_for_replicas_that_may_accept() {
         let mut round = accepting();
         assert_eq!(says(&round.on_failure(NodeId(1), Status::Outbid)), "pending");
         assert_eq!(says(&round.on_failure(NodeId(2), Status::Outbid)), "pending", "the third");
@@ -426,8 +427,9 @@ mod tests {
         assert_eq!(says(&round.on_promise(told(2, 9))), "compute 9 of 9");
     }
 
+    /// What one may have accepted is proposed again while nothing came between.
     #[test]
-    fn what_one_may_have_accepted_is_proposed_again_while_nothing_came_between() {
+    fn possibly_accepted_value_is_proposed_again() {
         for status in [Status::Yes, Status::Lost] {
             // The version in the next majority, and the progress that follows.
             let contended = "failed: another change of the key came between";
@@ -446,8 +448,9 @@ mod tests {
         }
     }
 
+    /// A round that starts over has left something where it had proposed something.
     #[test]
-    fn a_round_that_starts_over_has_left_something_where_it_had_proposed_something() {
+    fn restarted_round_remembers_that_it_proposed() {
         let mut early = preparing();
         early.start_over();
         assert!(!early.may_be_done());
@@ -462,8 +465,9 @@ mod tests {
         assert_eq!(says(&late.on_promise(told(2, 5))), "adopt new");
     }
 
+    /// Each phase of each try has a number of its own.
     #[test]
-    fn each_phase_of_each_try_has_a_number_of_its_own() {
+    fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();
         let mut numbers = vec![round.attempt];
         round.on_promise(told(1, 5));

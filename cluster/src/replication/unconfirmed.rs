@@ -92,8 +92,9 @@ mod tests {
         Instant::ZERO + Duration::from_millis(ms)
     }
 
+    /// What is not confirmed in time or before the peer is lost was missed.
     #[test]
-    fn what_is_not_confirmed_in_time_or_before_the_peer_is_lost_was_missed() {
+    fn timeout_or_lost_peer_means_missed() {
         let mut unconfirmed = Unconfirmed::default();
         for request in 1..=3 {
             assert_eq!(unconfirmed.expect(PEER, request, (10 + request, at(request))), None);
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_the_oldest_were_missed() {
+    fn overflow_marks_the_oldest_as_missed() {
         let mut unconfirmed = Unconfirmed::default();
         for request in 0..COUNT_MAX as u64 {
             assert_eq!(unconfirmed.expect(PEER, request, (request, at(1))), None);
@@ -119,8 +120,9 @@ mod tests {
         assert_eq!(unconfirmed.count(), COUNT_MAX);
     }
 
+    /// The first deadline of all peers counts and the first write of one that is lost.
     #[test]
-    fn the_first_deadline_of_all_peers_counts_and_the_first_write_of_one_that_is_lost() {
+    fn earliest_deadline_and_first_lost_write_count() {
         let mut unconfirmed = Unconfirmed::default();
         for (peer, request, sequence, ms) in [(3, 1, 31, 5), (2, 2, 30, 7), (3, 3, 29, 9)] {
             assert_eq!(unconfirmed.expect(NodeId(peer), request, (sequence, at(ms))), None);

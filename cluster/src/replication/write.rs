@@ -192,8 +192,9 @@ mod tests {
         assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
     }
 
+    /// What a replica had in a store that it has lost does not count.
     #[test]
-    fn what_a_replica_had_in_a_store_that_it_has_lost_does_not_count() {
+    fn acknowledgement_of_a_lost_store_is_void() {
         let mut write = write(2);
         assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
         write.forget(NodeId(1));
@@ -202,13 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_does_not_count() {
+    fn stranger_does_not_count() {
         let mut write = write(1);
         assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), WriteProgress::Pending);
     }
 
     #[test]
-    fn fails_as_soon_as_its_quorum_is_out_of_reach_and_says_whether_it_may_be_done() {
+    fn write_fails_early_without_a_possible_quorum() {
         let full = Status::No(Reason::DiskFull);
         let why = Why::Refused(Reason::DiskFull);
         let mut refused = write(3);
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_larger_promise_leads_to_another_try() {
+    fn larger_promise_leads_to_another_try() {
         let mut write = write(2);
         assert_eq!(write.on_answer(NodeId(1), Status::Outbid, false), WriteProgress::Pending);
         assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
@@ -241,15 +242,17 @@ mod tests {
         }
     }
 
+    /// One that may come again and one that is outbid are enough for another try.
     #[test]
-    fn one_that_may_come_again_and_one_that_is_outbid_are_enough_for_another_try() {
+    fn busy_and_outbid_replicas_justify_a_retry() {
         let mut write = write(2);
         assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), WriteProgress::Pending);
         assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
     }
 
+    /// When its time is up it says how many have answered and whether it may be done.
     #[test]
-    fn when_its_time_is_up_it_says_how_many_have_answered_and_whether_it_may_be_done() {
+    fn write_timeout_reports_answers_and_outcome() {
         let mut silent = write(3);
         silent.on_answer(NodeId(1), Status::Yes, false);
         silent.targets.set(NodeId(2), Status::Unsent);
@@ -266,8 +269,9 @@ mod tests {
         assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
     }
 
+    /// A try that may have left a copy makes all later ones unknown.
     #[test]
-    fn a_try_that_may_have_left_a_copy_makes_all_later_ones_unknown() {
+    fn possible_copy_makes_later_tries_unknown() {
         let full = Status::No(Reason::DiskFull);
         for (third, is_unknown) in [(Status::Yes, true), (Status::Lost, true), (full, false)] {
             let mut write = write(2);
@@ -288,8 +292,9 @@ mod tests {
         }
     }
 
+    /// A former replica that may have a copy makes a write unknown.
     #[test]
-    fn a_former_replica_that_may_have_a_copy_makes_a_write_unknown() {
+    fn former_replicas_copy_makes_the_write_unknown() {
         let full = Status::No(Reason::DiskFull);
         let why = Why::Refused(Reason::DiskFull);
         for (left, is_unknown) in [(Status::Asked, true), (Status::Lost, true), (full, false)] {

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suspicion_shrinks_with_each_confirmation_and_never_below_its_minimum() {
+    fn confirmations_shrink_suspicion_down_to_its_minimum() {
         let config = Config::lan();
         config.assert_valid();
         let min = config.suspicion_min(100);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_cluster_waits_for_no_confirmations() {
+    fn small_cluster_waits_for_no_confirmations() {
         let config = Config::lan();
         assert_eq!(config.confirmations_wanted(3), 0);
         assert_eq!(config.confirmations_wanted(5), 3);

@@ -89,8 +89,9 @@ impl Claim {
 mod tests {
     use super::*;
 
+    /// A later run beats a higher incarnation and that a worse state.
     #[test]
-    fn a_later_run_beats_a_higher_incarnation_and_that_a_worse_state() {
+    fn run_beats_incarnation_which_beats_state() {
         let address = "10.0.0.1:7000".parse().unwrap();
         let member =
             Member { id: MemberId(1), address, state: State::Alive, incarnation: 0, run: 5 };

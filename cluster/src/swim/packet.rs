@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_byte_less_nor_one_more_is_a_packet() {
+    fn neither_byte_less_nor_one_more_is_packet() {
         for (_, mut bytes) in packets() {
             for end in 0..bytes.len() {
                 assert_eq!(parse(&bytes[..end]), None);
@@ -363,8 +363,9 @@ mod tests {
         }
     }
 
+    /// A claim that has no room leaves the packet as it was.
     #[test]
-    fn a_claim_that_has_no_room_leaves_the_packet_as_it_was() {
+    fn oversized_claim_leaves_the_packet_unchanged() {
         let sender = member(1, State::Alive, false);
         let living = Living { count: 3, sum: 5 };
         let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, living };
@@ -387,7 +388,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_packet_never_panics(which in 0_usize..9, at: prop::sample::Index, byte: u8) {
+        fn damaged_packet_never_panics(which in 0_usize..9, at: prop::sample::Index, byte: u8) {
             let (_, mut bytes) = packets().swap_remove(which);
             let at = at.index(bytes.len());
             bytes[at] = byte;

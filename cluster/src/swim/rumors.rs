@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_sent_goes_first_and_leaves_when_sent_often_enough() {
+    fn least_sent_rumor_goes_first_until_spent() {
         let mut rumors = Rumors::default();
         for id in 1..=3 {
             rumors.add(claim(id, 0));

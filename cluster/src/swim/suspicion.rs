@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_each_voice_once_and_no_more_than_wanted() {
+    fn suspicion_counts_each_confirmation_once() {
         let config = Config::lan();
         let mut suspicion = Suspicion::new(&config, Instant::ZERO, 100, MemberId(1));
         let alone = suspicion.deadline(&config);

@@ -67,7 +67,7 @@ fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
 const AT: Instant = Instant::ZERO;
 
 #[test]
-fn a_ping_makes_a_member_and_is_answered() {
+fn ping_makes_a_member_and_is_answered() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
@@ -80,15 +80,16 @@ fn a_ping_makes_a_member_and_is_answered() {
 }
 
 #[test]
-fn a_ping_for_who_was_here_before_is_not_answered() {
+fn ping_for_a_predecessor_is_ignored() {
     let mut swim = alone(Config::lan());
     let ping = Body::Ping { target: MemberId(9), nonce: 5 };
     let outputs = datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), ping, &[]));
     assert_eq!(sent(&outputs), []);
 }
 
+/// A suspicion of itself is refuted with a higher incarnation and at once.
 #[test]
-fn a_suspicion_of_itself_is_refuted_with_a_higher_incarnation_and_at_once() {
+fn own_suspicion_is_refuted_at_once() {
     let mut swim = alone(Config::lan());
     for state in [State::Suspect, State::Dead, State::Left] {
         let before = swim.member(MemberId(1)).unwrap().incarnation;
@@ -108,7 +109,7 @@ fn a_suspicion_of_itself_is_refuted_with_a_higher_incarnation_and_at_once() {
 }
 
 #[test]
-fn incarnations_that_are_used_up_end_in_a_new_run() {
+fn exhausted_incarnations_begin_a_new_run() {
     let mut swim = alone(Config::lan());
     let said = member(1, State::Dead, u32::MAX);
     datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[said]));
@@ -118,7 +119,7 @@ fn incarnations_that_are_used_up_end_in_a_new_run() {
 
 /// The refutation must be above the forged claim, and still be a valid packet.
 #[test]
-fn a_run_that_nothing_is_above_is_refuted_by_an_incarnation() {
+fn highest_run_is_refuted_by_incarnation() {
     for (run, expected) in [(packet::RUN_MAX - 1, (0, 1)), (packet::RUN_MAX, (4, 0))] {
         let mut swim = alone(Config::lan());
         let made_up = Member { run, ..member(1, State::Dead, 3) };
@@ -131,7 +132,7 @@ fn a_run_that_nothing_is_above_is_refuted_by_an_incarnation() {
 }
 
 #[test]
-fn nobody_raises_the_incarnation_of_another() {
+fn incarnation_is_raised_only_by_its_owner() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 4);
     let claims = [member(3, State::Alive, 2)];
@@ -147,7 +148,7 @@ fn nobody_raises_the_incarnation_of_another() {
 }
 
 #[test]
-fn the_death_of_the_unknown_is_not_heard() {
+fn death_of_the_unknown_is_not_heard() {
     let mut swim = alone(Config::lan());
     let claims = [member(3, State::Dead, 0), member(4, State::Left, 0)];
     let two = member(2, State::Alive, 0);
@@ -164,7 +165,7 @@ fn the_death_of_the_unknown_is_not_heard() {
 }
 
 #[test]
-fn a_request_has_one_reply_and_a_reply_none() {
+fn request_has_one_reply_and_a_reply_none() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     for (body, reply_count) in [(Body::ExchangeRequest, 1), (Body::ExchangeReply, 0)] {
@@ -177,8 +178,9 @@ fn a_request_has_one_reply_and_a_reply_none() {
     }
 }
 
+/// Who speaks of the dead as alive is corrected and only he.
 #[test]
-fn who_speaks_of_the_dead_as_alive_is_corrected_and_only_he() {
+fn stale_alive_claim_is_corrected_to_sender() {
     let mut swim = alone(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Dead, 0));
     let alive = Member { state: State::Alive, ..three };
@@ -194,7 +196,7 @@ fn who_speaks_of_the_dead_as_alive_is_corrected_and_only_he() {
 }
 
 #[test]
-fn the_forgotten_come_back_by_themselves_only() {
+fn forgotten_come_back_by_themselves_only() {
     let config = Config { forget_after: SECOND, ..Config::lan() };
     let mut swim = alone(config);
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
@@ -224,8 +226,9 @@ fn the_forgotten_come_back_by_themselves_only() {
     assert_eq!(swim.member(MemberId(3)), Some(&back));
 }
 
+/// A death in an exchange is a suspicion of which the suspected hears at once.
 #[test]
-fn a_death_in_an_exchange_is_a_suspicion_of_which_the_suspected_hears_at_once() {
+fn death_in_an_exchange_becomes_a_suspicion() {
     let mut swim = alone(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &[three]));
@@ -245,8 +248,9 @@ fn a_death_in_an_exchange_is_a_suspicion_of_which_the_suspected_hears_at_once() 
     assert_eq!(told[0].1.claims[0].member, suspect);
 }
 
+/// A new run wins at any address and whatever was said of the old.
 #[test]
-fn a_new_run_wins_at_any_address_and_whatever_was_said_of_the_old() {
+fn new_run_wins_at_any_address() {
     let mut swim = alone(Config::lan());
     let old = member(2, State::Alive, 9);
     datagram(&mut swim, AT, &packet(old, Body::Gossip, &[]));
@@ -258,8 +262,9 @@ fn a_new_run_wins_at_any_address_and_whatever_was_said_of_the_old() {
     assert_eq!(swim.member(MemberId(2)), Some(&new));
 }
 
+/// An epoch is told once and only if it is newer.
 #[test]
-fn an_epoch_is_told_once_and_only_if_it_is_newer() {
+fn newer_epoch_is_reported_once() {
     let mut swim = alone(Config::lan());
     swim.handle(AT, Input::Topology { epoch: 5, member_count: 1 });
     let sender = member(2, State::Alive, 0);
@@ -335,7 +340,7 @@ fn packet_in_anothers_name_changes_nothing() {
 }
 
 #[test]
-fn a_node_that_left_says_so_and_falls_silent() {
+fn node_that_left_says_so_and_falls_silent() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &[]));
@@ -381,7 +386,7 @@ fn members_are_bounded_and_the_dead_make_room() {
 }
 
 #[test]
-fn a_node_that_ran_late_starts_its_probes_afresh() {
+fn node_that_ran_late_starts_its_probes_afresh() {
     let mut swim = alone(Config::lan());
     datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
     let now = swim.poll_timeout().unwrap();
@@ -395,7 +400,7 @@ fn a_node_that_ran_late_starts_its_probes_afresh() {
 }
 
 #[test]
-fn a_node_that_is_its_own_seed_is_alone() {
+fn node_that_is_its_own_seed_is_alone() {
     let mut swim = alone(Config::lan());
     swim.handle(AT, Input::Join(&[address(1)]));
     assert_eq!(outputs(&mut swim), []);

@@ -122,13 +122,14 @@ mod tests {
     }
 
     #[test]
-    fn the_check_value_of_the_catalogue_comes_out() {
+    fn check_value_of_the_catalogue_comes_out() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
     }
 
     proptest! {
+        /// Sixteen bytes at once give what one bit after the other gives.
         #[test]
-        fn sixteen_bytes_at_once_give_what_one_bit_after_the_other_gives(bytes: Vec<u8>) {
+        fn sliced_crc_equals_the_bitwise_one(bytes: Vec<u8>) {
             prop_assert_eq!(crc16(&bytes), bit_by_bit(&bytes));
         }
     }

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_begins_with_the_slot_of_its_key() {
+    fn token_begins_with_the_slot_of_its_key() {
         let key = TokenKey::new([7; 16]);
         for number in 0..1_000_u32 {
             let name = format!("user:{{{}}}:{number}", number % 7);
@@ -238,8 +238,9 @@ mod tests {
         }
     }
 
+    /// Keys of one tag have tokens of their own and another secret gives others.
     #[test]
-    fn keys_of_one_tag_have_tokens_of_their_own_and_another_secret_gives_others() {
+    fn tokens_differ_within_tags_and_between_secrets() {
         let (one, other) = (TokenKey::new([1; 16]), TokenKey::new([2; 16]));
         let keys: Vec<String> = (0..10_000).map(|number| format!("{{tag}}{number}")).collect();
         let tokens = |key: &TokenKey| -> BTreeSet<Token> {
@@ -254,7 +255,7 @@ mod tests {
     /// XXH3-64 multiplies pairs of words that were mixed with its secret: if one word of a pair
     /// equals the default secret's word, the product is zero whatever the other is.
     #[test]
-    fn keys_that_collide_without_a_secret_do_not_with_one() {
+    fn secret_separates_colliding_keys() {
         let colliding = collisions(10_000);
         let plain: BTreeSet<u64> =
             colliding.iter().map(|key| xxhash_rust::xxh3::xxh3_64(key)).collect();

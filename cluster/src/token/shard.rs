@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_token_has_one_owner_and_the_order_is_kept(a: u64, b: u64, count in COUNTS) {
+        fn tokens_have_one_owner_in_order(a: u64, b: u64, count in COUNTS) {
             let (low, high) = (Token(a.min(b)), Token(a.max(b)));
             let (first, second) = (ShardRange::owner(low, count), ShardRange::owner(high, count));
             prop_assert!(first <= second);
@@ -151,14 +151,15 @@ mod tests {
         }
 
         #[test]
-        fn a_position_leads_back_to_its_token(token: u64, count in COUNTS) {
+        fn position_leads_back_to_its_token(token: u64, count in COUNTS) {
             let token = Token(token);
             let range = ShardRange::new(ShardRange::owner(token, count).0, count);
             prop_assert_eq!(range.token_at(range.position(token)), Some(token));
         }
 
+        /// The owners of a shard's tokens are those that it touches.
         #[test]
-        fn the_owners_of_a_shard_s_tokens_are_those_that_it_touches(
+        fn shard_overlaps_exactly_its_tokens_owners(
             index: u16, count in COUNTS, other in COUNTS,
         ) {
             let range = ShardRange::new(index % count, count);
@@ -181,8 +182,9 @@ mod tests {
         }
     }
 
+    /// Neighbouring shards touch and the last ends with the last token.
     #[test]
-    fn neighbouring_shards_touch_and_the_last_ends_with_the_last_token() {
+    fn shards_tile_the_token_space() {
         for count in [1_u16, 2, 3, 7, 64, 1_000, ShardRange::COUNT_MAX] {
             assert_eq!(ShardRange::new(0, count).first(), Token::MIN);
             assert_eq!(ShardRange::new(count - 1, count).last(), Token::MAX);

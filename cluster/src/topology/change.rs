@@ -426,8 +426,9 @@ mod tests {
         before.after(change).unwrap().unwrap()
     }
 
+    /// Whoever has a revoked key is no member for long and does not come back.
     #[test]
-    fn whoever_has_a_revoked_key_is_no_member_for_long_and_does_not_come_back() {
+    fn revoked_key_removes_its_member_for_good() {
         let keyed = |number: u16| Member { key: [number as u8; 32], ..member(number) };
         let joined =
             |one: Topology, number| one.after(&Change::Join(keyed(number))).unwrap().unwrap();
@@ -443,8 +444,9 @@ mod tests {
         assert_eq!(one.after(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
     }
 
+    /// Members that are not heard go one at a time and not below the copies that there are to be.
     #[test]
-    fn members_that_are_not_heard_go_one_at_a_time_and_not_below_the_copies_that_there_are_to_be() {
+    fn eviction_goes_singly_and_keeps_enough_copies() {
         let evict = |number| Change::Evict(member(number).id);
         assert_eq!(topology(3, 3).after(&evict(2)), Err(Refusal::TooFewLeft));
         let going = after(&topology(5, 3), &evict(2));
@@ -455,15 +457,16 @@ mod tests {
     }
 
     #[test]
-    fn who_stays_after_all_may_be_heard_again_and_nobody_else() {
+    fn only_a_staying_member_is_heard_again() {
         let removed = [2, 3].map(|number| Change::Remove(member(number).id));
         let both = after(&after(&topology(5, 3), &removed[0]), &removed[1]);
         let stays = after(&both, &Change::Stay(member(2).id));
         assert_eq!((&stays.leaving[..], &stays.gone[..]), (&[3][..], &[3][..]));
     }
 
+    /// There are as many copies as there can be and writes wait for no more.
     #[test]
-    fn there_are_as_many_copies_as_there_can_be_and_writes_wait_for_no_more() {
+    fn copies_are_limited_by_the_members() {
         let before = topology(3, 3);
         for (count, least, copies_min) in [
             (0, 0, None),
@@ -482,7 +485,7 @@ mod tests {
 
     /// The newcomer's places on the ring are its own, or those of the member that it replaces.
     #[test]
-    fn nobody_chooses_the_places_that_it_has() {
+    fn member_cannot_choose_its_places() {
         let before = topology(3, 3);
         let thief = Member { place: member(1).place, ..member(4) };
         let joined = after(&before, &Change::Join(thief.clone()));
@@ -494,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_member_can_say_of_itself_is_refused() {
+    fn impossible_member_description_is_refused() {
         let nameless = |number| Member { name: String::new(), ..member(number) };
         let before = after(&topology(3, 3), &Change::Join(nameless(4)));
         let long = "n".repeat(NAME_BYTES_MAX + 1);
@@ -513,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_a_bounded_number_of_slots() {
+    fn change_names_a_bounded_number_of_slots() {
         let filled = |count| Change::Fill(vec![(1, Filled { first: 1, last: 1, since: 1 }); count]);
         assert!(filled(FILLED_COUNT_MAX).is_valid());
         assert!(!filled(FILLED_COUNT_MAX + 1).is_valid());
@@ -521,7 +524,7 @@ mod tests {
 
     /// Copies may have moved since the comparisons.
     #[test]
-    fn what_members_have_compared_is_over_when_anything_else_changes() {
+    fn topology_change_resets_the_comparison_round() {
         let before = topology(3, 3);
         let settled = after(&before, &Change::Settled(member(1).id, before.collection.round, 5));
         assert_eq!(settled.collection.reported, [1]);
@@ -530,7 +533,7 @@ mod tests {
 
     /// Else it would be sent what it cannot read.
     #[test]
-    fn a_cluster_speaks_what_all_members_do_and_does_not_go_back() {
+    fn cluster_version_is_common_and_never_falls() {
         let speaks = |number, version| Member { version, ..member(number) };
         let join = |before: &Topology, member| before.after(&Change::Join(member));
         let first = Topology::first(7, [7; 16], 3, speaks(1, VERSION_MIN));
@@ -547,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_epoch_and_the_last_timestamp_can_be_reached() {
+    fn last_epoch_and_last_timestamp_can_be_reached() {
         let before = Topology { epoch: EPOCH_MAX - 1, ..topology(3, 3) };
         let last = after(&before, &Change::Clear(CLEARED_TIMESTAMP_MAX, 1));
         assert_eq!((last.epoch, last.cleared_timestamp), (EPOCH_MAX, CLEARED_TIMESTAMP_MAX));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_have_reported_is_collected_two_rounds_later() {
+    fn reported_tombstones_are_collected_two_rounds_later() {
         let mut collection = Collection::new();
         report_all(&mut collection, 10);
         assert_eq!((collection.fence().timestamp.0, collection.collected()), (11, Version::ZERO));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_rounds_lead_to_is_not_valid() {
+    fn unreachable_collection_state_is_invalid() {
         const MAX: u64 = CLEARED_TIMESTAMP_MAX;
         let (round, reported) = (u64::MAX / 2 - 1, vec![1, 3]);
         let last =
@@ -162,8 +162,9 @@ mod tests {
         assert_eq!(faults.map(is_valid), [false; 8]);
     }
 
+    /// A member that does not report holds it up and a change begins the round anew.
     #[test]
-    fn a_member_that_does_not_report_holds_it_up_and_a_change_begins_the_round_anew() {
+    fn collection_waits_for_members_and_restarts_on_change() {
         let mut collection = Collection::new();
         (0..3).for_each(|_| collection.report(1, 10, 2));
         assert_eq!((collection.round, collection.fence()), (1, Version::ZERO));
@@ -176,7 +177,7 @@ mod tests {
 
     /// Cores write at different rates, and one may have written nothing for long.
     #[test]
-    fn a_core_that_has_written_nothing_of_late_holds_up_nothing() {
+    fn idle_core_does_not_delay_collection() {
         let core = |floor, latest| Settled {
             round: 1,
             floor: Timestamp(floor),

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_can_connect_is_no_endpoint() {
+    fn unreachable_address_is_no_endpoint() {
         let long = format!("{}:1", "a.".repeat(127) + "b");
         for text in [
             "",

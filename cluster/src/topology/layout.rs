@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_becomes_another_one_member_at_a_time() {
+    fn set_becomes_another_one_member_at_a_time() {
         assert_eq!(steps(vec![1, 2, 3], &[3, 1, 2], &[]), Vec::<Vec<u16>>::new());
         assert_eq!(steps(vec![1], &[1, 2, 3], &[]), [vec![1, 2], vec![1, 2, 3]]);
         assert_eq!(steps(vec![1, 2, 3], &[4, 2, 3], &[]), [vec![2, 3, 4]]);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_takes_the_place_of_a_member_in_its_zone() {
+    fn newcomer_takes_place_of_member_in_its_zone() {
         let to_new = steps(vec![10, 20, 30], &[31, 21, 11], &[]);
         assert_eq!(to_new, [vec![10, 20, 31], vec![10, 21, 31], vec![11, 21, 31]]);
         // The one that leaves is the first to go, and another newcomer is the first to come.
@@ -277,7 +277,7 @@ mod tests {
         /// From the moment at which there are three zones, whoever joins, leaves or is removed, and whichever
         /// slots are filled first.
         #[test]
-        fn a_growing_cluster_keeps_copies_in_different_zones(
+        fn growing_cluster_keeps_copies_in_different_zones(
             changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12)
         ) {
             let in_zone = |number, zone: u16| Member { zone: format!("z{zone}"), weight: 8, ..member(number) };

@@ -53,8 +53,9 @@ mod tests {
         Change::Remove(member(number).id)
     }
 
+    /// Members may be given up one after another and not at one time.
     #[test]
-    fn members_may_be_given_up_one_after_another_and_not_at_one_time() {
+    fn members_are_given_up_one_by_one() {
         let five = topology(5, 3);
         assert_eq!(five.lost_by(&remove(2)), 0);
         let first = after(&five, &remove(2));
@@ -72,14 +73,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_only_copy_is_lost_with_it() {
+    fn only_copy_is_lost_with_its_member() {
         for (copies, lost) in [(1, true), (2, false), (3, false)] {
             assert_eq!(topology(3, copies).lost_by(&remove(2)) > 0, lost, "{copies}");
         }
     }
 
+    /// A member that has lost its store counts as given up until it has caught up.
     #[test]
-    fn a_member_that_has_lost_its_store_counts_as_given_up_until_it_has_caught_up() {
+    fn erased_member_counts_as_lost_until_healed() {
         let back = Change::Join(Member { store: 99, ..member(2) });
         let behind = after(&topology(3, 3), &back);
         assert_eq!((behind.lost_by(&remove(1)), behind.lost_by(&remove(2))), (SLOT_COUNT, 0));
@@ -88,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hands_over_its_copies_loses_nothing() {
+    fn handover_loses_nothing() {
         let gone = after(&topology(5, 3), &remove(2));
         for change in [Change::Leave(member(3).id, true), Change::Replicas(1, 0), remove(9)] {
             assert_eq!(gone.lost_by(&change), 0);

@@ -373,7 +373,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_newcomer_gets_a_number_that_nobody_had() {
+    fn newcomer_gets_a_number_that_nobody_had() {
         let topology = topology(3, 3);
         assert_eq!(topology.epoch(), Epoch(3));
         let numbers: Vec<u16> = topology.members.iter().map(|member| member.node).collect();
@@ -381,8 +381,9 @@ pub(crate) mod tests {
         assert_eq!(topology.next_node, 4);
     }
 
+    /// Who comes back unchanged changes nothing and elsewhere moves no data.
     #[test]
-    fn who_comes_back_unchanged_changes_nothing_and_elsewhere_moves_no_data() {
+    fn returning_member_moves_no_data() {
         let before = topology(3, 3);
         let mut back = member(2);
         assert_eq!(before.after(&Change::Join(back.clone())), Ok(None));
@@ -394,7 +395,7 @@ pub(crate) mod tests {
 
     /// The members may have removed the node before its own request reaches them.
     #[test]
-    fn who_was_removed_meanwhile_does_not_come_back_by_what_it_said_as_a_member() {
+    fn removed_member_cannot_return_as_before() {
         let before = topology(3, 3);
         let back = Change::Join(Member { node: 2, store: 77, ..member(2) });
         assert_eq!(before.after(&back).unwrap().unwrap().members.len(), 3);
@@ -410,7 +411,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn slots_move_to_a_newcomer_as_it_fills_them() {
+    fn slots_move_to_newcomer_as_it_fills_them() {
         let before = topology(3, 3);
         let joined = before.after(&Change::Join(member(4))).unwrap().unwrap();
         assert!((8_000..16_000).contains(&joined.moving_count()), "three of four copies");
@@ -429,8 +430,9 @@ pub(crate) mod tests {
         assert!(set.present().contains(&NodeId(4)));
     }
 
+    /// Who leaves is a member until others have what it keeps.
     #[test]
-    fn who_leaves_is_a_member_until_others_have_what_it_keeps() {
+    fn leaving_member_stays_until_handover_ends() {
         let before = topology(4, 3);
         let leaves = Change::Leave(member(2).id, false);
         let leaving = before.after(&leaves).unwrap().unwrap();
@@ -454,7 +456,7 @@ pub(crate) mod tests {
 
     /// The newcomer gets all copies of the other, and no other copy moves.
     #[test]
-    fn who_replaces_a_member_takes_its_places() {
+    fn replacement_takes_the_members_places() {
         let before = topology(5, 3);
         let newcomer = Member { address: member(2).address, name: member(2).name, ..member(6) };
         assert_eq!(before.after(&Change::Join(newcomer.clone())), Err(Refusal::AddressTaken));
@@ -472,8 +474,9 @@ pub(crate) mod tests {
         }
     }
 
+    /// Who has taken a members place can come back before that one is gone.
     #[test]
-    fn who_has_taken_a_members_place_can_come_back_before_that_one_is_gone() {
+    fn replacement_may_restart_before_its_predecessor_goes() {
         let newcomer =
             Member { id: 5, address: member(2).address, name: "n2".to_owned(), ..member(9) };
         let replaced = topology(4, 3).after(&Change::Replace(newcomer.clone(), member(2).id));
@@ -482,8 +485,9 @@ pub(crate) mod tests {
         assert_eq!((&after.behind[..], after.is_valid()), (&[5][..], true));
     }
 
+    /// A member stays beside the one that was to take its places.
     #[test]
-    fn a_member_stays_beside_the_one_that_was_to_take_its_places() {
+    fn member_stays_beside_its_intended_replacement() {
         let newcomer = Member { id: 5, name: "new".to_owned(), ..member(9) };
         let replaced = topology(4, 3).after(&Change::Replace(newcomer, member(2).id));
         let both = replaced.unwrap().unwrap().after(&Change::Stay(member(2).id)).unwrap().unwrap();
@@ -491,7 +495,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn copies_become_more_and_fewer_one_at_a_time() {
+    fn copies_become_more_and_fewer_one_at_time() {
         let mut now = topology(5, 1);
         for count in [5, 2, 3] {
             now = now.after(&Change::Replicas(count, 0)).unwrap().unwrap();
@@ -503,8 +507,9 @@ pub(crate) mod tests {
         }
     }
 
+    /// Who comes back with another store is behind until it is healed or everything goes.
     #[test]
-    fn who_comes_back_with_another_store_is_behind_until_it_is_healed_or_everything_goes() {
+    fn member_with_another_store_starts_behind() {
         let before = topology(3, 3);
         let back = Member { store: 99, ..member(2) };
         let after = before.after(&Change::Join(back.clone())).unwrap().unwrap();
@@ -521,7 +526,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_address_belongs_to_one_member() {
+    fn address_belongs_to_one_member() {
         let mut thief = member(4);
         thief.address = member(1).address;
         assert_eq!(topology(3, 3).after(&Change::Join(thief)), Err(Refusal::AddressTaken));
@@ -529,7 +534,7 @@ pub(crate) mod tests {
 
     /// A clock that has to go above the last timestamp could not give out another version.
     #[test]
-    fn what_leaves_no_room_above_it_is_no_topology() {
+    fn topology_with_exhausted_counters_is_invalid() {
         let valid = topology(3, 3);
         let epoch = |epoch| Topology { epoch, ..valid.clone() };
         let cleared = |cleared_timestamp| Topology { cleared_timestamp, ..valid.clone() };
@@ -547,7 +552,7 @@ pub(crate) mod tests {
 
     /// The addresses that a member announces are sent to clients, one per line.
     #[test]
-    fn a_member_that_nobody_can_reach_is_not_let_in() {
+    fn unreachable_member_is_not_admitted() {
         let endpoint = |host: &str, port| Some(Endpoint { host: host.to_owned(), port });
         let elsewhere = |address: &str| address.parse().unwrap();
         for (clients, address, is_valid) in [
@@ -582,7 +587,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn its_bytes_come_back_and_no_others_are_taken() {
+    fn topology_round_trips_and_rejects_other_bytes() {
         let topology = topology(5, 3);
         let bytes = topology.encode();
         assert_eq!(Topology::decode(&bytes), Ok(topology));

@@ -129,8 +129,9 @@ mod tests {
     use super::*;
 
     proptest! {
+        /// Copies are kept by distinct members as many as can be.
         #[test]
-        fn copies_are_kept_by_distinct_members_as_many_as_can_be(
+        fn copies_lie_on_distinct_members(
             count in 1_u16..9, replica_count in 1_u8..6, token: u64
         ) {
             let topology = topology(count, replica_count);
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_takes_its_share_and_moves_nothing_else() {
+    fn newcomer_takes_its_share_and_moves_nothing_else() {
         let (before, after) = (topology(5, 1), topology(6, 1));
         let (before, after) = (Placement::new(&before), Placement::new(&after));
         let tokens = (0..10_000_u64).map(|it| Token(it.wrapping_mul(0x9e37_79b9_7f4a_7c15)));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_moves_has_two_sets_that_share_members() {
+    fn moving_slot_has_two_overlapping_sets() {
         let moving = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([4, 2, 3]), 7);
         assert!(moving.is_moving());
         assert_eq!(moving.nodes(), nodes([1, 2, 3, 4]));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_a_set_does_not_move_it() {
+    fn order_of_a_set_does_not_move_it() {
         let stable = ReplicaSet::stable(nodes([3, 1]).into_iter().collect(), 7);
         assert!(!stable.is_moving());
         assert_eq!(stable.next().collect::<Vec<_>>(), nodes([3, 1]));

@@ -251,8 +251,9 @@ mod tests {
         Run { last: 9, since: 5, present: set(present), next: set(next), filled: set(filled) }
     }
 
+    /// A slot goes on to where it moves as long as that is wanted.
     #[test]
-    fn a_slot_goes_on_to_where_it_moves_as_long_as_that_is_wanted() {
+    fn slot_keeps_its_destination_while_wanted() {
         let moves = run(&[1, 2, 3], &[2, 3, 4], &[]);
         let is_on_its_way = |wanted: [u16; 3]| moves.is_on_its_way(&wanted.map(NodeId), &[]);
         assert!(is_on_its_way([4, 2, 3]));
@@ -262,8 +263,9 @@ mod tests {
         assert!(!run(&[1], &[], &[]).is_on_its_way(&[NodeId(1)], &[]));
     }
 
+    /// A copy is given up once a quorum of the others have all that it may have.
     #[test]
-    fn a_copy_is_given_up_once_a_quorum_of_the_others_have_all_that_it_may_have() {
+    fn copy_is_dropped_once_a_quorum_covers_it() {
         for (next, filled, is_filled) in [
             (&[1][..], &[1][..], true),
             (&[1, 2], &[1], false),
@@ -279,7 +281,7 @@ mod tests {
     /// Seed 0x4aca71: a slot was to shrink from two copies to one when the member that should keep
     /// the last one died, and the move never ended.
     #[test]
-    fn a_slot_does_not_move_to_those_alone_who_are_gone() {
+    fn slot_never_moves_to_gone_members_only() {
         let two = topology(2, 2);
         let one = two.after(&Change::Replicas(1, 0)).unwrap().unwrap();
         let is_left_to_second = |run: &Run| run.present[..] == [1, 2] && run.next[..] == [2];
@@ -288,8 +290,9 @@ mod tests {
         assert!(!removed.slots.iter().any(is_left_to_second), "the first has a copy");
     }
 
+    /// A slot is filled by who comes and where nobody does by who stays.
     #[test]
-    fn a_slot_is_filled_by_who_comes_and_where_nobody_does_by_who_stays() {
+    fn slot_is_filled_by_newcomers_or_stayers() {
         let waits_for = |run: Run| (1..=4).filter(|node| run.waits_for(*node)).collect::<Vec<_>>();
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3, 4], &[])), [4]);
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3], &[])), [2, 3]);
@@ -328,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_changes_lead_to_is_not_valid() {
+    fn unreachable_slot_state_is_invalid() {
         let most: Vec<u16> = (1..=30).collect();
         let last = Run { last: SLOT_COUNT - 1, ..run(&most, &[1, 2, 30], &[1, 30]) };
         let is_valid = |change: fn(&mut Run)| {

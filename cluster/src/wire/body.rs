@@ -89,7 +89,7 @@ mod tests {
         }
 
         #[test]
-        fn a_length_beyond_the_body_is_none(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn length_beyond_the_body_is_none(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let len = read(&bytes).map(<[u8]>::len);
             prop_assert!(len.is_none_or(|len| len + LEN_BYTES <= bytes.len()));
         }
@@ -97,7 +97,7 @@ mod tests {
 
     /// A frame that was begun and not finished is not valid.
     #[test]
-    fn a_frame_has_room_for_its_header_and_its_length() {
+    fn frame_has_room_for_header_and_length() {
         let mut out = vec![7; 16];
         assert_eq!(begin(&mut out), 16);
         assert_eq!(out.len(), 16 + HEADER_BYTES + LEN_BYTES);

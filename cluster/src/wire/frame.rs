@@ -369,7 +369,7 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_is_found(at: prop::sample::Index, bit in 0..8, has_key: bool) {
+        fn flipped_bit_is_found(at: prop::sample::Index, bit in 0..8, has_key: bool) {
             let seal = if has_key { KEY } else { Seal::Checksum };
             let mut bytes = frames(seal, &[vec![1; 64]]);
             let at = at.index(bytes.len());
@@ -380,8 +380,9 @@ mod tests {
         }
     }
 
+    /// A frame repeated left out or made without the key is refused.
     #[test]
-    fn a_frame_repeated_left_out_or_made_without_the_key_is_refused() {
+    fn repeated_skipped_or_unkeyed_frame_is_refused() {
         let bytes = frames(KEY, &[vec![1; 8], vec![2; 8]]);
         let half = bytes.len() / 2;
         let mut twice = reader(KEY);
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_cannot_announce_much() {
+    fn stranger_cannot_announce_much() {
         let bytes = frames(Seal::Checksum, &[vec![1; STRANGER_BODY_BYTES_MAX + 8]]);
         let mut reader = FrameReader::default();
         reader.push(&bytes[..HEADER_BYTES]);

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_messages_comes_back_in_order() {
+    fn frame_of_messages_comes_back_in_order() {
         let version = Version { timestamp: Timestamp(77), node: NodeId(3) };
         let value = Some(&b"some value"[..]);
         let mutation = Mutation { key: b"key", value, version, expires_at: None };
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_asks_about_no_key_is_not_a_message() {
+    fn request_without_a_key_is_malformed() {
         let mut body = Vec::new();
         push(heads()[0], &[], &mut body);
         assert_eq!(read(&aligned(&body)).collect::<Vec<_>>(), [Err(DecodeError)]);
@@ -363,7 +363,7 @@ mod tests {
 
     /// A coordinator that trusted such a reply would propose a record that does not exist.
     #[test]
-    fn what_no_replica_can_have_is_not_a_message() {
+    fn impossible_record_is_malformed() {
         let kinds = |is_sure| [ReplyKind::Found { is_sure }, ReplyKind::Promised { is_sure }];
         let read_one = |kind, record: &[u8]| {
             let mut body = Vec::new();

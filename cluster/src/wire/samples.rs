@@ -233,7 +233,7 @@ fn samples() -> String {
 }
 
 #[test]
-fn nodes_of_all_versions_read_and_write_the_same() {
+fn nodes_of_all_versions_read_and_write_same() {
     let samples = samples();
     if std::env::var_os("UPDATE_SAMPLES").is_some() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/samples.txt");
@@ -246,8 +246,9 @@ fn nodes_of_all_versions_read_and_write_the_same() {
     assert_eq!(known.lines().count(), samples.lines().count(), "run it with UPDATE_SAMPLES=1");
 }
 
+/// What members of one version say is read by the other.
 #[test]
-fn what_members_of_one_version_say_is_read_by_the_other() {
+fn samples_are_read_by_every_version() {
     for request in requests() {
         assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
     }

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_weighed_is_off_when_it_is_over() {
+    fn dropped_weight_leaves_the_account() {
         let account = Account::default();
         let (one, other) = (account.weigh(3), account.weigh(4));
         account.add(5);

@@ -108,8 +108,9 @@ impl CommitQueue {
 mod tests {
     use super::*;
 
+    /// What is held is taken in the order of its log and no further.
     #[test]
-    fn what_is_held_is_taken_in_the_order_of_its_log_and_no_further() {
+    fn answers_are_released_in_log_order() {
         let mut held = CommitQueue::default();
         let hold = |shard, position| DurablePoint { shard, position: LogPosition(position) };
         let reply_to = |id| ReplyTo::Core { core: 1, id };

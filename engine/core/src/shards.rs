@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shard_has_one_core_and_runs_are_contiguous() {
+    fn cores_own_contiguous_runs_of_shards() {
         for core_count in 1..9 {
             for shard_count in 1..20 {
                 let layout = Layout { shard_count, core_count };

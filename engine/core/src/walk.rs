@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_stands_only_where_it_leaves_out_nothing() {
+    fn cursor_stands_only_where_it_leaves_out_nothing() {
         assert_eq!(Cursor::before(Token(3 << 62)), Some(Cursor(3 << 51)));
         assert_eq!(Cursor::before(Token((3 << 62) + 1)), None);
         assert_eq!("18446744073709551615".parse::<Cursor>().unwrap().token(), None);

@@ -123,8 +123,9 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
 mod tests {
     use super::*;
 
+    /// Host may not be a name that strangers can own.
     #[test]
-    fn host_may_not_be_a_name_that_strangers_can_own() {
+    fn foreign_host_name_is_refused() {
         let mut config = Config::default();
         config.set("announce", "kv.example.com:7379").unwrap();
         for own in [

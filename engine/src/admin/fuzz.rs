@@ -3,7 +3,7 @@
 use super::read_request;
 
 #[test]
-fn fuzz_requests_to_the_admin_port_are_read_or_refused() {
+fn fuzz_admin_requests_are_parsed_or_refused() {
     bolero::check!().with_iterations(20_000).for_each(|mut bytes: &[u8]| {
         let _ = read_request(&mut bytes);
     });

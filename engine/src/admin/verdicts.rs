@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_is_told_once_and_each_new_reason_too() {
+    fn verdicts_and_reasons_are_logged_once() {
         let (events, start) = (Events::default(), Instant::now());
         let mut verdicts = Verdicts::new(start);
         let down = |reasons: &[&str]| Health {

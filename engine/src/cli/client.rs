@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_taken_apart_as_a_node_does_it() {
+    fn line_is_taken_apart_as_node_does_it() {
         let words = |line| {
             words_of(line).map(|it| it.iter().map(|it| it.escape_ascii().to_string()).collect())
         };

@@ -60,8 +60,9 @@ fn template() -> String {
 mod tests {
     use super::*;
 
+    /// The file to begin with says the defaults when it is read.
     #[test]
-    fn the_file_to_begin_with_says_the_defaults_when_it_is_read() {
+    fn sample_file_gives_the_defaults() {
         let template = template();
         // All options at once, with each line that sets one uncommented.
         let is_option = |line: &&str| {

@@ -109,7 +109,7 @@ mod tests {
 
     /// Sixty-four megabytes may wait when the longest value comes: together they fit into no frame.
     #[test]
-    fn what_waits_together_leaves_in_as_many_frames_as_it_takes() {
+    fn batch_splits_into_enough_frames() {
         let mut batches = Batches::of_bodies(9);
         let (third, whole) = (SHARED_BYTES_MAX / 3, SHARED_BYTES_MAX + 1);
         for (byte, len) in [(1, third), (1, third), (2, third), (3, whole), (4, 10), (4, 10)] {
@@ -121,8 +121,9 @@ mod tests {
         assert_eq!(bodies(&mut batches), [(5, 1)]);
     }
 
+    /// What fits into no frame is refused before it is copied.
     #[test]
-    fn what_fits_into_no_frame_is_refused_before_it_is_copied() {
+    fn oversized_message_is_refused_before_copying() {
         let mut batches = Batches::of_bodies(9);
         add(&mut batches, 1, 10);
         assert!(batches.frame_for(BODY_BYTES_MAX).is_none());

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_made_once_and_stays() {
+    fn identity_is_made_once_and_stays() {
         let place = tempfile::tempdir().unwrap();
         let directory = place.path().join("new").join("data");
         let identity = load_or_create(&directory).unwrap();
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_replaced() {
+    fn certificate_is_replaced() {
         let place = tempfile::tempdir().unwrap();
         assert_eq!(load_certificate(place.path()).unwrap(), None);
         let (key, node) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]).public());
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_interrupted_attempt_has_left_is_no_hindrance() {
+    fn leftovers_of_interrupted_attempts_are_harmless() {
         let place = tempfile::tempdir().unwrap();
         let left = format!("{KEY}.{}.tmp", std::process::id());
         std::fs::write(place.path().join(left), "half").unwrap();

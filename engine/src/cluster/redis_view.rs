@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_count_add_up_whoever_is_there() {
+    fn parts_of_count_add_up_whoever_is_there() {
         for (count, heard) in [(1, &[1][..]), (3, &[1, 2, 3]), (5, &[1, 2, 3, 4, 5]), (5, &[2, 5])]
         {
             for keys in [0, 1, 2, 16_383, 1_000_003, u64::MAX / 2] {
@@ -391,8 +391,9 @@ mod tests {
         assert_eq!(copies(3, &[2, 3]), Copies { least: 0, is_last: false, ..one });
     }
 
+    /// A slot is led by its first replica that answers and takes clients.
     #[test]
-    fn a_slot_is_led_by_its_first_replica_that_answers_and_takes_clients() {
+    fn first_serving_replica_leads_the_slot() {
         let leaders = leaders(4, 1, &[1, 2, 3], &[3]);
         for slot in Slot::all() {
             let replicas = leaders.placement.replicas(slot.first());

@@ -153,8 +153,9 @@ mod tests {
         hosts.iter().map(|host| SocketAddr::from(([10, 0, 0, *host], 7_380))).collect()
     }
 
+    /// All addresses of a name are seeds and what it was is kept when it cannot be resolved.
     #[test]
-    fn all_addresses_of_a_name_are_seeds_and_what_it_was_is_kept_when_it_cannot_be_resolved() {
+    fn seed_name_keeps_its_last_resolved_addresses() {
         let endpoints = ["10.0.0.9:7380", "nodes.example:7380"].map(|it| it.parse().unwrap());
         let mut seeds = Seeds::new(&endpoints);
         assert_eq!(seeds.addresses(), addresses(&[9]));

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn news_are_what_people_have_asked_for_and_no_steps() {
+    fn news_report_orders_and_not_steps() {
         let mut topology = Topology::first(1, [0; 16], 3, member(1));
         let first = news(None, &topology);
         assert_eq!(first, ["the cluster has the members n1, and 3 copies of each key"]);

@@ -54,7 +54,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn what_was_changed_is_written_and_all_else_stays() {
+    fn rewrite_changes_only_the_changed_options() {
         let place = tempfile::tempdir().expect("a directory");
         let file = place.path().join("gridkv.toml");
         let before = "# mine\nmax_clients = 10 # enough\n\nlisten = \"127.0.0.1:7000\"\n";

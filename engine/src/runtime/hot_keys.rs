@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hot_key_is_found_among_very_many() {
+    fn hot_key_is_found_among_very_many() {
         let start = Instant::now();
         let (mut hot, tokens) = (HotKeys::new(start), TokenKey::new([7; 16]));
         let mut random = fastrand::Rng::with_seed(7);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_stay() {
+    fn largest_stay() {
         let mut keys = HotKeys::new(Instant::now());
         assert!(!keys.is_large(100));
         for bytes in (2_000..2_200).chain([5_000, 4_000, 5_000]) {

@@ -298,8 +298,9 @@ mod tests {
         times.histogram.count_between(nanos / 2, nanos * 2)
     }
 
+    /// What is answered in a turn has taken as long as the turn.
     #[test]
-    fn what_is_answered_in_a_turn_has_taken_as_long_as_the_turn() {
+    fn immediate_answer_takes_its_turns_time() {
         let start = Instant::now();
         let mut latencies = Latencies::new(start);
         for _ in 0..3 {
@@ -318,8 +319,9 @@ mod tests {
         assert_eq!((reads.1.histogram.len(), writes.1.failed_count), (3, 1));
     }
 
+    /// What is answered later has taken as long as it waited and counts once.
     #[test]
-    fn what_is_answered_later_has_taken_as_long_as_it_waited_and_counts_once() {
+    fn deferred_answer_counts_its_wait_once() {
         let start = Instant::now();
         let mut latencies = Latencies::new(start);
         latencies.begin(command("mget"));
@@ -336,8 +338,9 @@ mod tests {
         assert_eq!(latencies.taken().commands().count(), 1);
     }
 
+    /// A long key is kept in part and a password not at all.
     #[test]
-    fn a_long_key_is_kept_in_part_and_a_password_not_at_all() {
+    fn long_keys_are_cut_and_passwords_dropped() {
         let mut latencies = Latencies::new(Instant::now());
         latencies.begin(command("get"));
         let key = [b'k'; 100];

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_latest_looks() {
+    fn rate_is_that_of_the_latest_looks() {
         let start = Instant::now();
         let mut rates = Rates::new(start);
         assert_eq!(rates.per_second(), PerSecond::default());

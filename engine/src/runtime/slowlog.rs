@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_bounded_whatever_the_command_was() {
+    fn entry_is_bounded_whatever_the_command_was() {
         let mut log = Slowlog::default();
         let long = vec![b'x'; 10_000];
         let arguments: Vec<&[u8]> = vec![&long; 100];
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_entry_goes_first() {
+    fn oldest_entry_goes_first() {
         let mut log = Slowlog::default();
         for _ in 0..3 {
             let client = (String::new(), Vec::new());

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_spike_a_second_is_kept_and_the_oldest_go() {
+    fn one_spike_second_is_kept_and_oldest_go() {
         let millis = Duration::from_millis;
         let mut spikes = Spikes::default();
         for number in 0..200 {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_stays_for_a_window_and_is_gone_after_two() {
+    fn longest_turn_is_forgotten_after_two_windows() {
         let start = Instant::now();
         let turns = Turns::new(start, None);
         let millis = Duration::from_millis;
@@ -255,8 +255,9 @@ mod tests {
         }
     }
 
+    /// The longest of several cores is the longest of each cause.
     #[test]
-    fn the_longest_of_several_cores_is_the_longest_of_each_cause() {
+    fn longest_turns_merge_by_cause() {
         let (one, other) = (Turns::new(Instant::now(), None), Turns::new(Instant::now(), None));
         one.note(Phase::Clients, Duration::from_millis(2));
         other.note(Phase::Clients, Duration::from_millis(1));

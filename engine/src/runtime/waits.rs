@@ -86,8 +86,9 @@ impl Queues {
 mod tests {
     use super::*;
 
+    /// Requests wait from the turn that begins them to the one that ends them.
     #[test]
-    fn requests_wait_from_the_turn_that_begins_them_to_the_one_that_ends_them() {
+    fn wait_spans_first_to_last_turn() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let (mut queues, mut waits) = (Queues::new(start), Waits::default());

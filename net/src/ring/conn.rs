@@ -154,8 +154,9 @@ mod tests {
         std::os::unix::net::UnixStream::pair().unwrap().0.into()
     }
 
+    /// A slot used again does not answer to its old name.
     #[test]
-    fn a_slot_used_again_does_not_answer_to_its_old_name() {
+    fn reused_slot_rejects_its_old_id() {
         let mut connections = Connections::default();
         let old = connections.insert(socket());
         connections.remove(old);

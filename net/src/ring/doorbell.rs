@@ -85,14 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_is_awake_costs_no_write() {
+    fn core_that_is_awake_costs_no_write() {
         let bell = Doorbell::new().unwrap();
         bell.ring();
         assert!(!rings(&bell));
     }
 
     #[test]
-    fn a_sleeping_core_is_woken_once() {
+    fn sleeping_core_is_woken_once() {
         let bell = Doorbell::new().unwrap();
         bell.fall_asleep();
         bell.ring();

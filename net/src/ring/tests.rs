@@ -65,7 +65,7 @@ impl World {
 }
 
 #[test]
-fn clients_of_several_listeners_are_told_apart_until_it_stops_listening() {
+fn clients_keep_their_listener_until_it_stops() {
     let mut world = World::new();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
@@ -100,7 +100,7 @@ fn bytes_go_in_and_out_in_order() {
 }
 
 #[test]
-fn an_answer_larger_than_the_socket_buffers_arrives_whole() {
+fn answer_larger_than_the_socket_buffers_arrives_whole() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     let answer: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
@@ -117,7 +117,7 @@ fn an_answer_larger_than_the_socket_buffers_arrives_whole() {
 }
 
 #[test]
-fn more_input_than_there_are_buffers_leaves_nobody_deaf() {
+fn buffer_shortage_starves_no_connection() {
     let mut world = World::new();
     let mut clients: Vec<_> = (0..40).map(|_| world.connect()).collect();
     // Eight buffers of 1 KiB, forty clients with 4 KiB each: the buffers run out.
@@ -152,7 +152,7 @@ fn starve(world: &mut World, count: usize) -> (Vec<TcpStream>, Vec<Received>) {
 }
 
 #[test]
-fn no_more_receives_are_armed_again_than_there_are_buffers() {
+fn rearmed_receives_are_bounded_by_buffers() {
     let mut world = World::new();
     let (_clients, mut lent) = starve(&mut world, 40);
     world.ring.arm_starved();
@@ -171,8 +171,9 @@ fn no_more_receives_are_armed_again_than_there_are_buffers() {
     assert_eq!(world.receive(32 * 100), vec![7; 32 * 100]);
 }
 
+/// A buffer named with an error goes back and the ring goes on.
 #[test]
-fn a_buffer_named_with_an_error_goes_back_and_the_ring_goes_on() {
+fn failed_receive_returns_its_buffer() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     client.write_all(b"first").unwrap();
@@ -190,9 +191,10 @@ fn a_buffer_named_with_an_error_goes_back_and_the_ring_goes_on() {
     assert_eq!(world.receive(20_000), vec![5; 20_000]);
 }
 
+/// A buffer of one ring is not taken back by another.
 #[test]
 #[should_panic(expected = "goes back to the ring that lent it")]
-fn a_buffer_of_one_ring_is_not_taken_back_by_another() {
+fn foreign_ring_takes_no_buffer_back() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
@@ -200,9 +202,10 @@ fn a_buffer_of_one_ring_is_not_taken_back_by_another() {
     World::new().ring.recycle(received);
 }
 
+/// A buffer of one ring is not read from another.
 #[test]
 #[should_panic(expected = "is read from the ring that lent it")]
-fn a_buffer_of_one_ring_is_not_read_from_another() {
+fn foreign_ring_reads_no_buffer() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
@@ -210,8 +213,9 @@ fn a_buffer_of_one_ring_is_not_read_from_another() {
     let _ = World::new().ring.bytes(&received);
 }
 
+/// Completions for which the queue had no room are fetched without waiting.
 #[test]
-fn completions_for_which_the_queue_had_no_room_are_fetched_without_waiting() {
+fn overflowed_completions_are_fetched_without_waiting() {
     let mut world = World::new();
     world.ring.turn(Wait::No).unwrap();
     // Eight completions fit for each submission.
@@ -241,7 +245,7 @@ fn completions_for_which_the_queue_had_no_room_are_fetched_without_waiting() {
 }
 
 #[test]
-fn a_paused_connection_is_not_read_until_it_is_resumed() {
+fn paused_connection_is_read_after_resuming() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     world.ring.pause(id);
@@ -272,7 +276,7 @@ fn pausing_and_resuming_at_once_loses_nothing() {
 }
 
 #[test]
-fn a_client_that_leaves_is_reported_and_its_slot_used_again() {
+fn closed_client_is_reported_and_slot_reused() {
     let mut world = World::new();
     let (client, id) = world.connect();
     drop(client);
@@ -289,7 +293,7 @@ fn a_client_that_leaves_is_reported_and_its_slot_used_again() {
 }
 
 #[test]
-fn closing_while_a_send_is_stuck_frees_the_connection() {
+fn closing_while_send_is_stuck_frees_connection() {
     let mut world = World::new();
     let (client, id) = world.connect();
     world.ring.send(id, vec![1; 64 << 20]);
@@ -303,7 +307,7 @@ fn closing_while_a_send_is_stuck_frees_the_connection() {
 }
 
 #[test]
-fn a_half_closed_client_still_gets_its_answer() {
+fn half_closed_client_still_gets_its_answer() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     client.write_all(b"question").unwrap();
@@ -320,7 +324,7 @@ fn a_half_closed_client_still_gets_its_answer() {
 }
 
 #[test]
-fn the_doorbell_ends_a_wait() {
+fn doorbell_ends_a_wait() {
     let mut world = World::new();
     let bell = Arc::clone(&world.ring.doorbell);
     world.ring.turn(Wait::No).unwrap();
@@ -339,7 +343,7 @@ fn the_doorbell_ends_a_wait() {
 }
 
 #[test]
-fn the_activity_descriptor_tells_of_input_only_when_asked() {
+fn activity_descriptor_tells_of_input_only_when_asked() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     world.ring.turn(Wait::No).unwrap();
@@ -398,7 +402,7 @@ impl Reading {
 }
 
 #[test]
-fn an_operation_of_the_owners_is_carried_out_among_the_others() {
+fn operation_of_owners_is_carried_out_among_others() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     let mut readings: Vec<Reading> = (0..200_u8).map(|index| Reading::of(&[index; 64])).collect();
@@ -431,7 +435,7 @@ fn an_operation_of_the_owners_is_carried_out_among_the_others() {
 }
 
 #[test]
-fn a_failed_operation_of_the_owners_tells_its_error() {
+fn failed_operation_of_the_owners_tells_its_error() {
     let mut world = World::new();
     let nowhere = opcode::Fsync::new(types::Fd(-1)).build();
     // SAFETY: the entry points to nothing.
@@ -443,7 +447,7 @@ fn a_failed_operation_of_the_owners_tells_its_error() {
 }
 
 #[test]
-fn a_ring_asleep_is_woken_by_an_operation_of_the_owners() {
+fn ring_asleep_is_woken_by_operation_of_owners() {
     let mut world = World::new();
     for token in 0..100 {
         let (reader, mut writer) = io::pipe().unwrap();
@@ -466,8 +470,9 @@ fn a_ring_asleep_is_woken_by_an_operation_of_the_owners() {
     }
 }
 
+/// A ring that is dropped waits for what it was handed.
 #[test]
-fn a_ring_that_is_dropped_waits_for_what_it_was_handed() {
+fn dropped_ring_waits_for_its_operations() {
     let mut world = World::new();
     let mut reading = Reading::of(&[3; 4_096]);
     // SAFETY: a read of memory ends within the time that dropping waits.
@@ -478,7 +483,7 @@ fn a_ring_that_is_dropped_waits_for_what_it_was_handed() {
 
 #[test]
 #[should_panic(expected = "a token fits")]
-fn a_token_of_too_many_bits_is_the_owners_mistake() {
+fn token_of_too_many_bits_is_owners_mistake() {
     let mut world = World::new();
     // SAFETY: the entry points to nothing.
     unsafe { world.ring.submit(opcode::Nop::new().build(), TOKEN_END) };

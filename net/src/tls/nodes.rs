@@ -250,8 +250,9 @@ mod tests {
         }
     }
 
+    /// Each end learns the others key and what was said early arrives.
     #[test]
-    fn each_end_learns_the_others_key_and_what_was_said_early_arrives() {
+    fn handshake_exchanges_keys_and_keeps_early_data() {
         let [one, other] = KEYS.map(|(secret, public)| Nodes::new(&bytes(secret), &bytes(public)));
         let (mut dialled, mut accepted, mut said) =
             (one.dial(), other.accept(), Default::default());
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_otherwise_is_refused() {
+    fn foreign_protocol_is_refused() {
         let (secret, public) = KEYS[0];
         let nodes = Nodes::new(&bytes(secret), &bytes(public));
         for mut end in [nodes.accept(), nodes.dial()] {

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_forked_meanwhile_does_not_keep_the_lock() {
+    fn forked_child_does_not_keep_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let lock = Lock::take(directory.path()).unwrap();
         // A forked process holds the lock like this until it runs its own program.

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_of_a_manifest_is_this_one() {
+    fn text_of_a_manifest_is_this_one() {
         let body = "format = 2\nshards = 8\nsegment_bytes = 67108864\n\
                     token_secret = \"fefefefefefefefefefefefefefefefe\"\n\
                     id = \"00112233445566778899aabbccddeeff\"\ncreated_ms = 1795305600000\n";
@@ -245,13 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_format_of_the_future_is_told_from_damage() {
+    fn format_of_the_future_is_told_from_damage() {
         let text = sealed("format = 7\nshards = { count = 3 }\n");
         assert_eq!(Manifest::parse(text.as_bytes()), Err(Flaw::Format(7)));
     }
 
+    /// Lines that are missing unknown or out of range are damage.
     #[test]
-    fn lines_that_are_missing_unknown_or_out_of_range_are_damage() {
+    fn invalid_manifest_lines_are_damage() {
         let text = manifest().to_text();
         let (body, _) = text.split_once(SUM).unwrap();
         assert_eq!(Manifest::parse(sealed(body).as_bytes()), Ok(manifest()));
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_is_not_shown() {
+    fn secret_is_not_shown() {
         assert!(!format!("{:?}", manifest()).contains("fefe"));
     }
 }

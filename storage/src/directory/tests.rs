@@ -34,7 +34,7 @@ fn listing(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_new_directory_holds_what_is_drawn() {
+fn new_directory_holds_what_is_drawn() {
     let (_parent, path) = place();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "shard-0002", "snapshots"];
@@ -46,7 +46,7 @@ fn a_new_directory_holds_what_is_drawn() {
 }
 
 #[test]
-fn a_directory_keeps_what_it_was_made_with() {
+fn directory_keeps_what_it_was_made_with() {
     let (_parent, path) = place();
     let id = Directory::open_or_create(&path, &NEW).unwrap().id().to_owned();
     assert_eq!(id.len(), 32);
@@ -73,7 +73,7 @@ fn every_directory_has_an_id_of_its_own() {
 }
 
 #[test]
-fn the_directories_above_are_made_too() {
+fn directories_above_are_made_too() {
     let (_parent, path) = place();
     let deep = path.join("a/b");
     assert!(Directory::open_or_create(&deep, &NEW).is_ok());
@@ -97,7 +97,7 @@ fn one_at_a_time_has_it() {
 }
 
 #[test]
-fn another_process_is_named_and_its_end_ends_its_lock() {
+fn lock_names_its_process_and_ends_with_it() {
     let (_parent, path) = made();
     let script =
         "exec 9<>\"$0/LOCK\"; flock 9 || exit 1; echo $$ >\"$0/LOCK\"; echo; exec sleep 60";
@@ -114,7 +114,7 @@ fn another_process_is_named_and_its_end_ends_its_lock() {
 }
 
 #[test]
-fn a_directory_of_the_future_is_refused() {
+fn directory_of_the_future_is_refused() {
     let (_parent, path) = made();
     let body = "format = 7\nwhatever = true\n";
     let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
@@ -127,7 +127,7 @@ fn a_directory_of_the_future_is_refused() {
 }
 
 #[test]
-fn a_damaged_manifest_is_refused_and_left_alone() {
+fn damaged_manifest_is_refused_and_left_alone() {
     let (_parent, path) = made();
     let file = path.join(MANIFEST);
     let damaged = std::fs::read_to_string(&file).unwrap().replace("shards = 3", "shards = 4");
@@ -142,7 +142,7 @@ fn a_damaged_manifest_is_refused_and_left_alone() {
 }
 
 #[test]
-fn nothing_is_put_among_somebody_elses_files() {
+fn foreign_directory_is_left_alone() {
     for name in ["notes.txt", "shard-1", "shard-00000", "shard-0000x", ".hidden"] {
         let (_parent, path) = place();
         std::fs::create_dir(&path).unwrap();
@@ -156,8 +156,9 @@ fn nothing_is_put_among_somebody_elses_files() {
     }
 }
 
+/// A shard with records and no manifest is not made anew.
 #[test]
-fn a_shard_with_records_and_no_manifest_is_not_made_anew() {
+fn shard_without_manifest_is_not_recreated() {
     let (_parent, path) = made();
     std::fs::remove_file(path.join(MANIFEST)).unwrap();
     std::fs::write(path.join("shard-0001/0000000001.log"), "records").unwrap();
@@ -166,7 +167,7 @@ fn a_shard_with_records_and_no_manifest_is_not_made_anew() {
 }
 
 #[test]
-fn an_interrupted_creation_is_begun_again() {
+fn interrupted_creation_is_begun_again() {
     let steps: [&dyn Fn(&Path); 4] = [
         &|path| std::fs::remove_dir_all(path.join("shard-0001")).unwrap(),
         &|path| std::fs::remove_dir(path.join(SNAPSHOTS)).unwrap(),
@@ -188,7 +189,7 @@ fn an_interrupted_creation_is_begun_again() {
 }
 
 #[test]
-fn the_root_of_a_file_system_counts_as_empty() {
+fn root_of_a_file_system_counts_as_empty() {
     let (_parent, path) = place();
     std::fs::create_dir_all(path.join(LOST_AND_FOUND)).unwrap();
     assert!(Directory::open_or_create(&path, &NEW).unwrap().is_new());
@@ -196,7 +197,7 @@ fn the_root_of_a_file_system_counts_as_empty() {
 }
 
 #[test]
-fn a_node_may_have_an_identity_before_it_has_data() {
+fn node_may_have_identity_before_it_has_data() {
     let (_parent, path) = place();
     std::fs::create_dir_all(&path).unwrap();
     std::fs::write(path.join("identity.key"), "secret").unwrap();
@@ -204,8 +205,9 @@ fn a_node_may_have_an_identity_before_it_has_data() {
     assert_eq!(std::fs::read_to_string(path.join("identity.key")).unwrap(), "secret");
 }
 
+/// A directory that is not there is opened by nobody.
 #[test]
-fn a_directory_that_is_not_there_is_opened_by_nobody() {
+fn missing_directory_cannot_be_opened() {
     let (_parent, path) = place();
     let expected =
         format!("{} is not a GridKV directory: it has no MANIFEST; check the path", path.display());
@@ -214,7 +216,7 @@ fn a_directory_that_is_not_there_is_opened_by_nobody() {
 }
 
 #[test]
-fn a_directory_that_is_there_is_not_made_again() {
+fn directory_that_is_there_is_not_made_again() {
     let (_parent, path) = made();
     let expected =
         format!("{} is a GridKV directory already: use one that is new or empty", path.display());
@@ -223,7 +225,7 @@ fn a_directory_that_is_there_is_not_made_again() {
 }
 
 #[test]
-fn a_missing_shard_is_named() {
+fn missing_shard_is_named() {
     let (_parent, path) = made();
     std::fs::remove_dir(path.join("shard-0001")).unwrap();
     let expected = format!("{} is missing: bring it back", path.join("shard-0001").display());
@@ -233,8 +235,9 @@ fn a_missing_shard_is_named() {
     }
 }
 
+/// What the operating system refuses is told with the path.
 #[test]
-fn what_the_operating_system_refuses_is_told_with_the_path() {
+fn system_errors_name_the_path() {
     let (parent, _) = place();
     let file = parent.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -287,7 +290,7 @@ fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a
 }
 
 #[test]
-fn a_snapshot_has_the_files_and_is_opened_as_one() {
+fn snapshot_has_files_and_is_opened_as_one() {
     let (_parent, directory, files) = filled();
     let snapshot = name("first");
     let (path, note) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
@@ -313,7 +316,7 @@ fn a_snapshot_has_the_files_and_is_opened_as_one() {
 }
 
 #[test]
-fn a_snapshot_that_fails_or_is_interrupted_leaves_nothing() {
+fn snapshot_that_fails_or_is_interrupted_leaves_nothing() {
     let (_parent, directory, mut files) = filled();
     let snapshot = name("first");
     let cancelled = directory.take_snapshot(&contents(&snapshot, &files), &|| true).unwrap_err();
@@ -331,8 +334,9 @@ fn a_snapshot_that_fails_or_is_interrupted_leaves_nothing() {
     assert!(listing(&directory.snapshots()).is_empty());
 }
 
+/// A snapshot with a file missing or cut or a list changed is damaged.
 #[test]
-fn a_snapshot_with_a_file_missing_or_cut_or_a_list_changed_is_damaged() {
+fn incomplete_or_altered_snapshot_is_damaged() {
     let (_parent, directory, files) = filled();
     let snapshot = name("first");
     let (path, _) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
@@ -348,7 +352,7 @@ fn a_snapshot_with_a_file_missing_or_cut_or_a_list_changed_is_damaged() {
 }
 
 #[test]
-fn a_name_leads_nowhere_else() {
+fn name_leads_nowhere_else() {
     for good in ["a", "2026-11-22T08-13-32.123Z", "before_upgrade.1", "-"] {
         assert_eq!(name(good).as_str(), good);
     }

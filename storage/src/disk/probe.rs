@@ -152,8 +152,9 @@ fn is_unsupported(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
+    /// A directory is probed in a short time and left as it was.
     #[test]
-    fn a_directory_is_probed_in_a_short_time_and_left_as_it_was() {
+    fn probe_is_short_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let Probed { method, took } = probe(directory.path()).unwrap();
         assert!(took > Some(Duration::ZERO));
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smaller_median_wins_whatever_the_outliers() {
+    fn smaller_median_wins_whatever_the_outliers() {
         let times = |all: [u64; 3]| all.map(Duration::from_micros).to_vec();
         let through = Measured { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
         let twelve = Duration::from_micros(12);
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_asked_less_often() {
+    fn slow_disk_is_asked_less_often() {
         let asked = |count: usize| Measured {
             dsync: vec![Duration::ZERO; count],
             fdatasync: vec![Duration::ZERO; count],

@@ -87,7 +87,7 @@ mod tests {
     const FILE: FileId = FileId(3);
 
     #[test]
-    fn stretches_come_in_their_order_and_no_read_is_left_behind() {
+    fn read_ahead_delivers_all_stretches_in_order() {
         let mut disk = SimulatedDisk::new(5, Faults::NONE);
         let mut run = |op| {
             disk.start(op);

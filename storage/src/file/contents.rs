@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_pushed_is_read_back_whatever_its_number() {
+    fn contents_round_trip_at_any_count() {
         let file_bytes = 16 << 20;
         let per_piece = (file_bytes / PIECES_PER_SEGMENT) / ENTRY_BYTES;
         let numbers =

@@ -662,7 +662,7 @@ fn acknowledged_writes_survive_crashes() {
 }
 
 #[test]
-fn the_same_seed_does_the_same() {
+fn same_seed_does_the_same() {
     for seed in 0..20 {
         let hash = || {
             let mut run = Run::new(seed);

@@ -192,7 +192,7 @@ mod tests {
 
     /// Compares with a list of all that was forgotten.
     #[test]
-    fn a_record_is_covered_if_any_later_ending_has_its_token() {
+    fn later_ending_covers_records_of_its_tokens() {
         let mut rng = Rng::with_seed(1);
         for _ in 0..200 {
             let (mut endings, mut all) = (Endings::default(), Vec::new());

@@ -397,8 +397,9 @@ const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 mod tests {
     use super::*;
 
+    /// Who waits for room tries again in order and a bounded number at a time.
     #[test]
-    fn who_waits_for_room_tries_again_in_order_and_a_bounded_number_at_a_time() {
+    fn waiters_for_room_retry_in_bounded_batches() {
         let mut reads = Reads::default();
         let waiting: Vec<Ticket> = (0..600).map(|_| reads.wait_for_room()).collect();
         let mut told = Vec::new();

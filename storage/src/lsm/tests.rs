@@ -32,7 +32,7 @@ fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
 }
 
 #[test]
-fn it_keeps_the_contract() {
+fn lsm_keeps_the_contract() {
     let registry = Registry::new();
     let directories = std::cell::RefCell::new(Vec::new());
     contract::check(&|asked| {
@@ -92,7 +92,7 @@ fn crash(directory: &TempDir) -> TempDir {
 }
 
 #[test]
-fn what_is_durable_survives_a_crash_with_its_counts_and_marks() {
+fn crash_keeps_durable_records_counts_and_marks() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = open(&directory, Tombstones::Drop);
     let large = vec![7; 100_000];
@@ -121,7 +121,7 @@ fn what_is_durable_survives_a_crash_with_its_counts_and_marks() {
 }
 
 #[test]
-fn everything_removed_stays_removed_wherever_a_crash_cuts_the_removal() {
+fn flush_survives_a_crash_at_any_point() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = open(&directory, Tombstones::Drop);
     for number in 0..100_u64 {
@@ -148,8 +148,9 @@ fn everything_removed_stays_removed_wherever_a_crash_cuts_the_removal() {
     assert_eq!(after.stats().key_count, 1);
 }
 
+/// A read that began before a write does not bring back what was there.
 #[test]
-fn a_read_that_began_before_a_write_does_not_bring_back_what_was_there() {
+fn late_read_revives_no_overwritten_value() {
     let directory = tempfile::tempdir().unwrap();
     drop({
         let mut store = open(&directory, Tombstones::Drop);
@@ -171,8 +172,9 @@ fn a_read_that_began_before_a_write_does_not_bring_back_what_was_there() {
     assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"new"[..]));
 }
 
+/// Other bytes in the tree are an error and no panic.
 #[test]
-fn other_bytes_in_the_tree_are_an_error_and_no_panic() {
+fn foreign_bytes_are_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = open(&directory, Tombstones::Drop);
     set(&mut *store, b"k", b"v", 1);
@@ -219,8 +221,9 @@ fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Stor
     (store, last)
 }
 
+/// A record that replaces a removed one does not expire with it.
 #[test]
-fn a_record_that_replaces_a_removed_one_does_not_expire_with_it() {
+fn new_record_inherits_no_expiry() {
     let directory = tempfile::tempdir().unwrap();
     let (mut store, last) = cleared_in_part(&directory, Tombstones::Drop);
     let ticket = store.load_now(token_of(&last), &last).unwrap();
@@ -239,7 +242,7 @@ fn a_record_that_replaces_a_removed_one_does_not_expire_with_it() {
 }
 
 #[test]
-fn an_expired_record_that_was_removed_leaves_nothing_below_the_floor() {
+fn collected_record_leaves_nothing_below_the_floor() {
     let directory = tempfile::tempdir().unwrap();
     let (mut store, last) = cleared_in_part(&directory, Tombstones::Keep);
     assert!(store.collect_expired(usize::MAX, ENDS_AT) > 0);
@@ -255,7 +258,7 @@ fn an_expired_record_that_was_removed_leaves_nothing_below_the_floor() {
 
 /// A core runs the operations of its stores to their end before it stops.
 #[test]
-fn a_store_at_rest_leaves_no_operation_with_the_kernel() {
+fn store_at_rest_leaves_no_operation_with_kernel() {
     let directory = tempfile::tempdir().unwrap();
     let asked = contract::options(Tombstones::Drop);
     let options = options(directory.path(), Durability::None, &asked);
@@ -278,7 +281,7 @@ fn a_store_at_rest_leaves_no_operation_with_the_kernel() {
 
 /// Removing records takes many steps when newer ones stay.
 #[test]
-fn a_range_has_no_keys_that_the_trees_are_still_to_lose() {
+fn range_omits_keys_pending_removal() {
     let directory = tempfile::tempdir().unwrap();
     let options = options(directory.path(), Durability::None, &contract::options(Tombstones::Drop));
     let disk = options.disk.as_ref().unwrap();

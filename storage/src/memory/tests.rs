@@ -13,7 +13,7 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const KEY_COUNT: u16 = 3_000;
 
 #[test]
-fn the_contract_is_kept() {
+fn contract_is_kept() {
     let registry = Registry::new();
     contract::check(&|options| registry.open("memory", options).unwrap());
 }
@@ -256,7 +256,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_store_does_what_the_model_does(
+    fn store_does_what_the_model_does(
         steps in proptest::collection::vec(step(), 1..40), keeps: bool, tokens in 0_usize..3,
     ) {
         let tombstones = if keeps { Tombstones::Keep } else { Tombstones::Drop };
@@ -289,7 +289,7 @@ fn bounded(bound: u64, eviction: Eviction) -> MemoryStorage {
 }
 
 #[test]
-fn the_bound_holds_through_every_write_with_either_policy() {
+fn bound_holds_through_every_write_with_either_policy() {
     const BOUND: u64 = 1 << 20;
     for eviction in [Eviction::Refuse, Eviction::Lfu] {
         let mut store = bounded(BOUND, eviction);
@@ -325,8 +325,9 @@ fn much_used_keys_survive_a_flood_of_others() {
     assert!(store.frequency(contract::token_of(b"key:1")) >= Some(3));
 }
 
+/// A skewed load hits more often than the share of keys that fit.
 #[test]
-fn a_skewed_load_hits_more_often_than_the_share_of_keys_that_fit() {
+fn skewed_load_beats_the_capacity_share() {
     let mut store = bounded(512 << 10, Eviction::Lfu);
     let mut rng = Rng::with_seed(11);
     for at in 1..200_000 {
@@ -347,7 +348,7 @@ fn a_skewed_load_hits_more_often_than_the_share_of_keys_that_fit() {
 }
 
 #[test]
-fn the_oldest_stamp_is_told_in_seconds() {
+fn oldest_stamp_is_told_in_seconds() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     write(&mut store, &set(1, 5, 1));
     let key = b"key:1";
@@ -361,7 +362,7 @@ fn the_oldest_stamp_is_told_in_seconds() {
 }
 
 #[test]
-fn a_cleared_store_is_taken_down_in_bounded_steps() {
+fn cleared_store_is_taken_down_in_bounded_steps() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     for number in 0..100_000 {
         write(&mut store, &set(number, 50, 1));
@@ -383,7 +384,7 @@ fn a_cleared_store_is_taken_down_in_bounded_steps() {
 }
 
 #[test]
-fn an_idle_core_takes_a_cleared_store_down_in_turns() {
+fn idle_core_takes_cleared_store_down_in_turns() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     let empty = store.stats().memory_bytes;
     for number in 0..100_000 {
@@ -400,8 +401,9 @@ fn an_idle_core_takes_a_cleared_store_down_in_turns() {
     assert_eq!(store.stats().memory_bytes, empty);
 }
 
+/// A walk from outside of the range begins or ends with it.
 #[test]
-fn a_walk_from_outside_of_the_range_begins_or_ends_with_it() {
+fn walk_is_clamped_to_the_range() {
     let range = ShardRange::new(1, 3);
     let mut store = MemoryStorage::new(&Options { range, ..options(Tombstones::Drop) });
     let records = (0..100).map(|number| set(number, 5, 1));
@@ -416,13 +418,13 @@ fn a_walk_from_outside_of_the_range_begins_or_ends_with_it() {
 }
 
 #[test]
-fn a_store_can_be_handed_to_its_core() {
+fn store_can_be_handed_to_its_core() {
     fn is_send<T: Send>() {}
     is_send::<MemoryStorage>();
 }
 
 #[test]
-fn the_same_seed_draws_the_same_keys() {
+fn same_seed_draws_the_same_keys() {
     let draw = |seed| {
         let mut store = MemoryStorage::new(&Options { seed, ..options(Tombstones::Drop) });
         for number in 0..1_000 {

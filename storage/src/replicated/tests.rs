@@ -170,8 +170,9 @@ fn value_of(record: Option<&AlignedVec>) -> Option<Vec<u8>> {
     mutation::access(record?).expect("it was encoded here").value.map(<[u8]>::to_vec)
 }
 
+/// A write is answered when it is durable and not before.
 #[test]
-fn a_write_is_answered_when_it_is_durable_and_not_before() {
+fn write_is_answered_only_when_durable() {
     let mut world = World::new(Durability::Commit);
     world.write(1, b"key", b"value", 1);
     world.read(2, b"key");
@@ -186,7 +187,7 @@ fn a_write_is_answered_when_it_is_durable_and_not_before() {
 }
 
 #[test]
-fn a_promise_is_told_when_its_bound_is_durable() {
+fn promise_is_told_when_its_bound_is_durable() {
     let mut world = World::new(Durability::Commit);
     world.ask(1, (AskKind::Prepare, 1), b"key", None, 5);
     assert!(world.answers.is_empty());
@@ -198,8 +199,9 @@ fn a_promise_is_told_when_its_bound_is_durable() {
     assert_eq!(world.shard.promise_count(), 2);
 }
 
+/// With a durability that does not wait nothing is held.
 #[test]
-fn with_a_durability_that_does_not_wait_nothing_is_held() {
+fn weak_durability_holds_no_answer() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 1);
     assert!(matches!(world.answers[..], [(1, ReplyKind::Written { .. }, None)]));
@@ -209,8 +211,9 @@ fn with_a_durability_that_does_not_wait_nothing_is_held() {
     assert!(durable < world.shard.store().appended(), "the store takes its time");
 }
 
+/// A durability that is changed holds for a store that was opened with another.
 #[test]
-fn a_durability_that_is_changed_holds_for_a_store_that_was_opened_with_another() {
+fn changed_durability_applies_to_an_open_store() {
     let mut world = World::new(Durability::None);
     world.shard.set_durability(Durability::Commit);
     world.write(1, b"key", b"value", 1);
@@ -221,8 +224,9 @@ fn a_durability_that_is_changed_holds_for_a_store_that_was_opened_with_another()
     assert!(world.now.saturating_since(started_at) < Duration::from_millis(500));
 }
 
+/// Messages about a key are answered in their order while others pass.
 #[test]
-fn messages_about_a_key_are_answered_in_their_order_while_others_pass() {
+fn messages_keep_their_order_per_key() {
     let mut world = World::with_values_on_disk();
     let (key, cached) = (world.key(false), world.key(true));
     world.read(1, &key);
@@ -240,8 +244,9 @@ fn messages_about_a_key_are_answered_in_their_order_while_others_pass() {
     assert_eq!((world.shard.waiting_count(), world.shard.waiting_bytes()), (0, 0));
 }
 
+/// What waits again and again for room in the log keeps its order.
 #[test]
-fn what_waits_again_and_again_for_room_in_the_log_keeps_its_order() {
+fn repeated_waits_for_room_keep_order() {
     const COUNT: u32 = 400;
     let mut world = World::new(Durability::Commit);
     for source in 0..COUNT {
@@ -256,7 +261,7 @@ fn what_waits_again_and_again_for_room_in_the_log_keeps_its_order() {
 }
 
 #[test]
-fn a_queue_reads_its_record_once() {
+fn queue_reads_its_record_once() {
     let mut world = World::new(Durability::Commit);
     world.write(0, b"larger than the cache", &[7; 2 * CACHE_BYTES as usize], 1);
     world.settled();
@@ -269,7 +274,7 @@ fn a_queue_reads_its_record_once() {
 
 /// A write that waits for room keeps the records read for the messages before it.
 #[test]
-fn what_was_read_is_let_go_of_when_all_who_waited_are_answered() {
+fn loaded_record_is_released_after_its_waiters() {
     let mut world = World::new(Durability::Commit);
     let (key, value) = (b"larger than the cache", [7; 2 * CACHE_BYTES as usize]);
     world.write(0, key, &value, 1);
@@ -285,8 +290,9 @@ fn what_was_read_is_let_go_of_when_all_who_waited_are_answered() {
     assert!(world.shard.store().peek(token_of(key), key, START).record().is_err());
 }
 
+/// A message whose record cannot be read is refused and the next goes on.
 #[test]
-fn a_message_whose_record_cannot_be_read_is_refused_and_the_next_goes_on() {
+fn unreadable_record_fails_one_message() {
     let mut world = World::with_values_on_disk();
     world.disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
     let key = world.key(false);
@@ -300,7 +306,7 @@ fn a_message_whose_record_cannot_be_read_is_refused_and_the_next_goes_on() {
 }
 
 #[test]
-fn what_never_becomes_durable_is_never_told() {
+fn failed_log_releases_no_answer() {
     let mut world = World::new(Durability::Commit);
     world.disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
     world.write(1, b"key", b"value", 1);
@@ -314,7 +320,7 @@ fn what_never_becomes_durable_is_never_told() {
 
 /// Only a node without data can be a newcomer.
 #[test]
-fn a_store_is_empty_when_it_has_neither_values_nor_tombstones() {
+fn empty_store_has_neither_values_nor_tombstones() {
     let mut world = World::new(Durability::None);
     assert!(world.shard.is_empty());
     for (value, number) in [(Some(&b"value"[..]), 1), (None, 2)] {
@@ -328,7 +334,7 @@ fn a_store_is_empty_when_it_has_neither_values_nor_tombstones() {
 }
 
 #[test]
-fn new_versions_lie_above_whatever_was_written_promised_or_removed() {
+fn new_versions_exceed_writes_promises_and_flushes() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 5);
     assert_eq!(world.shard.resume_after(), version(5));
@@ -343,7 +349,7 @@ fn new_versions_lie_above_whatever_was_written_promised_or_removed() {
 
 /// Otherwise a write could be chosen that is removed at once.
 #[test]
-fn nothing_is_promised_below_what_the_store_has_accepted_or_removed() {
+fn promises_exceed_accepted_and_flushed_versions() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 5);
     world.shard.clear(version(3)).unwrap();
@@ -359,7 +365,7 @@ fn nothing_is_promised_below_what_the_store_has_accepted_or_removed() {
 
 /// Clients hear of their writes by the same rule.
 #[test]
-fn followers_see_whatever_has_changed_the_store_when_it_is_as_sure_as_was_asked_for() {
+fn followers_see_changes_at_their_durability() {
     for durability in [Durability::None, Durability::Commit] {
         let mut world = World::new(durability);
         let (log, reader) = change_log(0);

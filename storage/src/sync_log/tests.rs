@@ -22,7 +22,7 @@ fn assert_is_whole(sequence: Sequence, bytes: &[u8]) {
 }
 
 #[test]
-fn a_mutation_is_read_in_place() {
+fn mutation_is_read_in_place() {
     let (mut log, reader) = sync_log(0);
     let mutation = Mutation {
         key: b"key",
@@ -44,8 +44,9 @@ fn a_mutation_is_read_in_place() {
     assert_eq!((log.next(), reader.next()), (Sequence(10_001), Sequence(10_001)));
 }
 
+/// What is too large takes a number and is told as missed.
 #[test]
-fn what_is_too_large_takes_a_number_and_is_told_as_missed() {
+fn oversized_entry_is_numbered_and_reported_missed() {
     let (mut log, reader) = sync_log(64 << 10);
     let mut bytes = AlignedVec::new();
     log.push(&entry(1, 10));
@@ -60,8 +61,9 @@ fn what_is_too_large_takes_a_number_and_is_told_as_missed() {
     assert_eq!(log.oldest(), Sequence(1), "what is not kept overwrites nothing");
 }
 
+/// A place before the first entry is overrun and one behind the last is the end.
 #[test]
-fn a_place_before_the_first_entry_is_overrun_and_one_behind_the_last_is_the_end() {
+fn outside_positions_are_overrun_or_end() {
     let (mut log, reader) = sync_log(64 << 10);
     log.push(&entry(1, 1));
     let mut bytes = AlignedVec::new();
@@ -74,7 +76,7 @@ fn a_place_before_the_first_entry_is_overrun_and_one_behind_the_last_is_the_end(
 
 proptest! {
     #[test]
-    fn the_log_holds_the_latest_entries_as_far_as_they_fit(
+    fn log_keeps_the_latest_entries_that_fit(
         word_bits in 3_u32..10, slot_bits in 1_u32..8,
         lens in proptest::collection::vec(1_u64..40, 1..300),
     ) {
@@ -148,8 +150,9 @@ fn follow(reader: &SyncReader, is_done: &AtomicBool, seed: u64) -> (u64, u64) {
     (read, missed)
 }
 
+/// What is read beside a writer is whole and in order.
 #[test]
-fn what_is_read_beside_a_writer_is_whole_and_in_order() {
+fn concurrent_reads_are_whole_and_ordered() {
     const ENTRY_COUNT: u64 = 400_000;
     let (mut log, reader) = sync_log(64 << 10);
     let is_done = AtomicBool::new(false);

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_of_the_passed_sticks_at_its_bound() {
+    fn count_of_the_passed_sticks_at_its_bound() {
         let mut bucket = Bucket::new();
         for _ in 0..254 {
             bucket.pass();

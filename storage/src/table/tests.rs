@@ -116,7 +116,7 @@ fn segments_split_and_memory_stays_near_the_items() {
 }
 
 #[test]
-fn an_emptied_table_gives_its_memory_back() {
+fn emptied_table_gives_its_memory_back() {
     let mut table = table(crate::contract::token_of);
     let empty = table.memory_bytes();
     fill(&mut table, 0..20_000);
@@ -208,7 +208,7 @@ fn keys_of_one_token_all_work() {
 }
 
 #[test]
-fn an_insertion_grows_the_index_by_no_more_than_announced() {
+fn insertion_grows_index_by_no_more_than_announced() {
     let mut table = table(crate::contract::token_of);
     for number in 0..30_000_u64 {
         let key = number.to_be_bytes();
@@ -221,8 +221,9 @@ fn an_insertion_grows_the_index_by_no_more_than_announced() {
     }
 }
 
+/// Prefetching changes nothing and takes any number of tokens.
 #[test]
-fn prefetching_changes_nothing_and_takes_any_number_of_tokens() {
+fn prefetch_changes_nothing() {
     let mut table = table(crate::contract::token_of);
     table.prefetch(&[Token::MIN, Token::MAX]);
     fill(&mut table, 0..1_000);
@@ -235,7 +236,7 @@ fn prefetching_changes_nothing_and_takes_any_number_of_tokens() {
 }
 
 #[test]
-fn keys_of_one_hash_tag_cost_what_others_cost() {
+fn keys_of_one_tag_cost_no_more() {
     const COUNT: usize = 200_000;
     let uniform = filled(COUNT, uniform_tokens(1));
     let crowded = filled(COUNT, crowded_tokens(1));
@@ -252,8 +253,9 @@ fn keys_of_one_hash_tag_cost_what_others_cost() {
     assert!(other <= one + one / 5, "{other} segments of one tag, {one} of none");
 }
 
+/// A crowd in a table of others takes none of their room.
 #[test]
-fn a_crowd_in_a_table_of_others_takes_none_of_their_room() {
+fn crowd_takes_no_room_from_other_keys() {
     let mut tokens: Vec<u64> = uniform_tokens(2).take(30_000).collect();
     tokens.extend(crowded_tokens(3).take(30_000));
     Rng::with_seed(4).shuffle(&mut tokens);
@@ -265,8 +267,9 @@ fn a_crowd_in_a_table_of_others_takes_none_of_their_room() {
     assert!(index_bytes < 60_000 * 15, "{index_bytes} bytes of index");
 }
 
+/// An insertion into a crowd grows the index by no more than announced.
 #[test]
-fn an_insertion_into_a_crowd_grows_the_index_by_no_more_than_announced() {
+fn crowded_insertion_grows_the_index_as_announced() {
     let mut table = table(leading_bytes);
     for (number, token) in crowded_tokens(5).take(30_000).enumerate() {
         let key = token.to_be_bytes();
@@ -298,8 +301,9 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     drawn.values().map(|times| f64::from(*times) / DRAWS_PER_KEY as f64).collect()
 }
 
+/// All keys are as likely to be drawn wherever they crowd.
 #[test]
-fn all_keys_are_as_likely_to_be_drawn_wherever_they_crowd() {
+fn draws_are_uniform_in_crowded_segments() {
     for count in [5, 300, 1_000, 5_000] {
         let mixed = uniform_tokens(7).take(count / 10).chain(crowded_tokens(8));
         let uniform = drawn_shares(uniform_tokens(7), count);
@@ -327,7 +331,7 @@ fn distance_mean(table: &Table) -> f64 {
 }
 
 #[test]
-fn keys_of_large_tags_among_others_lie_near_their_homes() {
+fn large_tags_keep_keys_near_their_homes() {
     for (tag_count, tag_len) in [(1, 300), (1, 2_000), (20, 400), (300, 70)] {
         let mut rng = Rng::with_seed(10);
         let mut tokens: Vec<u64> = uniform_tokens(11).take(10_000).collect();
@@ -346,7 +350,7 @@ fn keys_of_large_tags_among_others_lie_near_their_homes() {
 }
 
 #[test]
-fn positions_that_are_spread_evenly_never_make_a_segment_crowded() {
+fn even_positions_never_crowd_a_segment() {
     let mut table = table(leading_bytes);
     for token in uniform_tokens(12).take(100_000) {
         table.insert(Token(token), &mutation(&token.to_be_bytes()), 0);
@@ -356,8 +360,9 @@ fn positions_that_are_spread_evenly_never_make_a_segment_crowded() {
     assert!(distance_mean(&table) < 0.5);
 }
 
+/// A search finds the last key of a crowd and goes round.
 #[test]
-fn a_search_finds_the_last_key_of_a_crowd_and_goes_round() {
+fn search_wraps_to_a_crowds_last_key() {
     let mut table = filled(20_000, crowded_tokens(9));
     let tokens: BTreeSet<u64> = crowded_tokens(9).take(20_000).collect();
     let kept = *tokens.iter().nth(777).unwrap();
@@ -375,8 +380,9 @@ fn a_search_finds_the_last_key_of_a_crowd_and_goes_round() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
+    /// A table of crowds and others does what a set does.
     #[test]
-    fn a_table_of_crowds_and_others_does_what_a_set_does(
+    fn crowded_table_behaves_like_a_set(
         seed: u64,
         steps in proptest::collection::vec((0_u8..4, any::<bool>(), 1_usize..900), 1..12),
     ) {

@@ -57,8 +57,9 @@ fn ask(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize>
     begun.into_iter().filter(|(_, index)| is_done(*index)).map(|(key, _)| key).collect()
 }
 
+/// Changes go on elsewhere after one that was not answered.
 #[test]
-fn changes_go_on_elsewhere_after_one_that_was_not_answered() {
+fn changes_avoid_a_silent_proposer() {
     for (from, to) in [(2, 0), (0, 2)] {
         let mut world = formed(3);
         world.network.cut(world.now, from, to);
@@ -83,7 +84,7 @@ fn changes_go_on_elsewhere_after_one_that_was_not_answered() {
 
 /// Two of five are cut off, and go on with the keys of which they have two copies.
 #[test]
-fn an_operator_who_takes_two_for_dead_loses_nothing_unless_that_is_accepted() {
+fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
         let mut world = formed(5);
         world.options.is_within_promise = !accepts_loss;

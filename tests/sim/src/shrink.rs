@@ -257,8 +257,9 @@ pub(super) fn shrink(
 mod tests {
     use super::*;
 
+    /// What a failure does not need is left out.
     #[test]
-    fn what_a_failure_does_not_need_is_left_out() {
+    fn shrinking_drops_needless_features() {
         let needs = |it: &Reduction| {
             let options = it.options(5);
             let is_long = options.trouble >= Duration::from_millis(700);
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_says_the_same() {
+    fn command_line_says_the_same() {
         let without = Reduction::without("flush,weak").unwrap();
         let reduction = Reduction { without, trouble_ms: Some(70), ..Reduction::default() };
         assert_eq!(reduction.to_string(), " --without flush,weak --trouble-ms 70");

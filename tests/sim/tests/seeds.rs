@@ -72,7 +72,7 @@ fn commit() -> u64 {
 }
 
 #[test]
-fn what_is_promised_holds_whatever_goes_wrong() {
+fn promises_hold_under_all_faults() {
     if let Some(seed) = is_replay() {
         let done = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
         say(&format!("{}", done.report));
@@ -92,7 +92,7 @@ fn what_is_promised_holds_whatever_goes_wrong() {
 }
 
 #[test]
-fn the_same_seed_does_the_same() {
+fn same_seed_does_the_same() {
     if is_replay().is_some() {
         return;
     }

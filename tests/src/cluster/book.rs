@@ -143,8 +143,9 @@ mod tests {
         Mark { client: 7, sequence, filler_len: 3 }.value()
     }
 
+    /// What was done must be there and what is unknown may be.
     #[test]
-    fn what_was_done_must_be_there_and_what_is_unknown_may_be() {
+    fn book_requires_done_and_allows_unknown_writes() {
         let mut book = Book::new(7, 1);
         book.check(0, None, true).unwrap();
         let (first, bytes) = book.begin(false, 3);
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_that_is_done_settles_what_was_unknown() {
+    fn deletion_that_is_done_settles_what_was_unknown() {
         let mut book = Book::new(7, 1);
         let (first, _) = book.begin(false, 3);
         book.end(0, first, Fate::Unknown);

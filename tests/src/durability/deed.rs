@@ -86,8 +86,9 @@ fn filler_len(rng: &mut Rng) -> usize {
 mod tests {
     use super::*;
 
+    /// Every kind of write is drawn and only numbers are counted.
     #[test]
-    fn every_kind_of_write_is_drawn_and_only_numbers_are_counted() {
+    fn deeds_cover_every_kind_of_write() {
         let keys = Keys { text_count: 20, number_count: 5 };
         let mut rng = Rng::with_seed(1);
         let drawn: Vec<_> = std::iter::repeat_with(|| draw(&mut rng, keys)).take(5_000).collect();

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_tells_its_write() {
+    fn value_tells_its_write() {
         for filler_len in [0, 1, 4_096, 100_000] {
             let mark = Mark { client: 3, sequence: 812, filler_len };
             assert_eq!(Mark::read(&mark.value()), Ok(mark));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_not_whole_is_told() {
+    fn value_that_is_not_whole_is_told() {
         let mark = Mark { client: 3, sequence: 812, filler_len: 4_000 };
         let whole = mark.value();
         let mut torn = whole.clone();

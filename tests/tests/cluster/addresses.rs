@@ -10,7 +10,7 @@ fn value<'a>(member: &'a mut Member, option: &str) -> Option<&'a mut String> {
 }
 
 #[test]
-fn members_are_found_by_host_names_in_any_order() {
+fn members_are_found_by_host_names() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     let seed = format!("nobody.invalid:7380,localhost:{}", cluster.members[0].address.port());
     for member in &mut cluster.members {
@@ -41,7 +41,7 @@ fn members_are_found_by_host_names_in_any_order() {
 }
 
 #[test]
-fn what_nobody_can_connect_to_is_not_announced() {
+fn unreachable_address_is_not_announced() {
     let such_as = "such as 10.0.0.1:7379 or node-1.example:7379";
     for (arguments, option, why) in [
         ("--cluster 0.0.0.0:1", "cluster", "cluster_announce"),

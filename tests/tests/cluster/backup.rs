@@ -20,7 +20,7 @@ fn members_without_files_refuse_snapshots() {
 
 /// No member has all changes: one was away while keys were written, another while keys were deleted.
 #[test]
-fn one_node_has_what_a_cluster_had_when_it_is_made_of_its_snapshot() {
+fn cluster_snapshot_restores_into_one_node() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--shards 3 --sync-log 64KiB"));
     let mut client = cluster.members[0].connect();
     for key in 0..300 {
@@ -79,7 +79,7 @@ fn paths_of(taken: &Ended) -> Vec<String> {
 
 /// The members were not restarted since they joined, so their first segment is from before.
 #[test]
-fn snapshot_of_each_member_has_all_that_it_keeps() {
+fn members_snapshot_has_all_its_copies() {
     let place = tempfile::tempdir().unwrap();
     let mut restored_count = 0;
     let mut restore = |from: &[&String], options: &[&str]| {

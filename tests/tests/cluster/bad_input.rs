@@ -36,7 +36,7 @@ fn is_closed_on(address: SocketAddr, bytes: &[u8]) {
 }
 
 #[test]
-fn garbage_on_the_port_of_the_cluster_harms_nobody() {
+fn garbage_on_port_of_cluster_harms_nobody() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
@@ -116,7 +116,7 @@ fn datagrams_that_are_none_are_counted_and_dropped() {
 
 /// A datagram of a trusted sender is accepted once; a changed one or one from a stranger never is.
 #[test]
-fn signed_datagrams_are_taken_once_and_not_when_they_are_changed() {
+fn replayed_or_altered_datagrams_are_dropped() {
     let sender = |number: u8| Local {
         identity: Identity::from_secret([number; 32]),
         security: Security::Sign(Trust::Keys(Vec::new())),

@@ -16,7 +16,7 @@ fn status_of(cluster: &mut Cluster, index: usize) -> serde_json::Value {
 }
 
 #[test]
-fn nodes_that_start_before_their_seed_wait_for_it() {
+fn nodes_wait_for_a_late_seed() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     for joiner in [2, 1] {
         cluster.members[joiner].start();
@@ -122,12 +122,12 @@ fn words(request: &str, reply: &Value) -> String {
 }
 
 #[test]
-fn each_node_serves_what_the_others_wrote_at_every_level() {
+fn nodes_serve_each_others_writes_at_all_levels() {
     serve_what_others_wrote(&mut Cluster::start(3, &Spec::memory()));
 }
 
 #[test]
-fn nodes_that_keep_keys_in_trees_do_so_too() {
+fn lsm_nodes_serve_each_others_writes() {
     serve_what_others_wrote(&mut Cluster::start(3, &Spec::lsm()));
 }
 
@@ -193,7 +193,7 @@ fn walk(cluster: &mut Cluster) {
 
 /// This holds for any delay between the requests, and for any choice of nodes.
 #[test]
-fn what_a_client_writes_follows_what_it_has_seen() {
+fn writes_follow_what_the_client_has_seen() {
     for replicas in ["1", "3"] {
         let mut cluster =
             Cluster::start(3, &Spec::memory().with(&format!("--replicas {replicas}")));
@@ -278,7 +278,7 @@ fn counts_from_all_nodes_add_up() {
 /// The pipeline has more requests than a connection may have outstanding: the replies to the first
 /// ones let later ones in, while the cluster is working.
 #[test]
-fn every_request_of_a_long_pipeline_is_the_clusters() {
+fn every_request_of_long_pipeline_is_clusters() {
     const COUNT: usize = 2_000;
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect_at("all");
@@ -307,7 +307,7 @@ fn every_request_of_a_long_pipeline_is_the_clusters() {
 
 /// A client that claims a job by deleting its key must be the only one.
 #[test]
-fn of_those_who_delete_a_key_at_once_one_has_deleted_it() {
+fn concurrent_deletions_have_one_winner() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     for level in ["one", "quorum"] {
         let mut clients: Vec<_> =
@@ -327,7 +327,7 @@ fn of_those_who_delete_a_key_at_once_one_has_deleted_it() {
 
 /// At `linearizable` a key expires once: after one client was told that it is gone, no other sees it.
 #[test]
-fn a_key_with_an_expiry_ends_once_for_all_nodes() {
+fn key_with_expiry_ends_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients: Vec<Client> =
         cluster.members.iter_mut().map(|it| it.connect_at("linearizable")).collect();

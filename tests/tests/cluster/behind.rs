@@ -56,26 +56,26 @@ fn restart_one_after_another(spec: &Spec, end: impl Fn(&mut Cluster, usize)) {
 }
 
 #[test]
-fn memory_nodes_that_are_restarted_one_after_another_lose_nothing() {
+fn rolling_restart_in_memory_loses_nothing() {
     restart_one_after_another(&Spec::memory(), |cluster, member| {
         assert!(cluster.members[member].terminate().success());
     });
 }
 
 #[test]
-fn nor_do_those_that_are_killed_before_their_logs_are_on_disk() {
+fn rolling_kill_before_log_sync_loses_nothing() {
     restart_one_after_another(&file("none"), |cluster, member| cluster.members[member].kill());
 }
 
 #[test]
-fn nor_do_those_whose_trees_were_not_on_disk() {
+fn rolling_kill_before_lsm_sync_loses_nothing() {
     let spec = Spec::default().with("--storage lsm --cache 4MiB --durability none");
     restart_one_after_another(&spec, |cluster, member| cluster.members[member].kill());
 }
 
 /// Of three copies, the two that were acknowledged may be this node's own, which is lost, and one other.
 #[test]
-fn who_has_lost_its_data_is_not_counted_before_all_who_may_know_were_heard() {
+fn erased_node_counts_only_after_catching_up() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     write_keys(&mut cluster);
     cluster.members[1].kill();
@@ -101,7 +101,7 @@ fn who_has_lost_its_data_is_not_counted_before_all_who_may_know_were_heard() {
 }
 
 #[test]
-fn a_node_that_ends_in_order_is_not_behind() {
+fn node_that_ends_in_order_is_not_behind() {
     let mut cluster = Cluster::start(3, &file("interval:1s"));
     let mut client = cluster.members[0].connect_at("all");
     assert_eq!(client.ask("SET key value"), ok());
@@ -115,7 +115,7 @@ fn a_node_that_ends_in_order_is_not_behind() {
 
 /// Writes that were on no disk are lost; the rest is there, and the cluster recovers by itself.
 #[test]
-fn nodes_that_were_all_killed_at_once_come_back_with_what_was_on_disk() {
+fn cluster_returns_after_killing_all_nodes() {
     for spec in [file("none"), Spec::memory()] {
         let mut cluster = Cluster::start(3, &spec);
         write_keys(&mut cluster);
@@ -140,7 +140,7 @@ fn nodes_that_were_all_killed_at_once_come_back_with_what_was_on_disk() {
 
 /// No other node has its data, so there is nothing to wait for.
 #[test]
-fn a_killed_node_whose_copies_are_the_only_ones_serves_them() {
+fn killed_sole_replica_serves_its_copies() {
     let mut cluster = Cluster::start(1, &file("none").with("--replicas 1"));
     let mut client = cluster.members[0].connect();
     assert_eq!(client.ask("SET key value"), ok());
@@ -164,7 +164,7 @@ fn copy(from: &Path, to: &Path) {
 /// Like a machine that is set back to a snapshot. This node is one of the two that had the newer values, so its
 /// copies must not count, not even at first.
 #[test]
-fn a_node_with_an_older_copy_of_its_directory_finds_out_before_it_counts() {
+fn rolled_back_directory_is_noticed_before_counting() {
     let mut cluster = Cluster::start(3, &file("commit").with("--log info,gridkv=debug"));
     write_keys(&mut cluster);
     cluster.members[1].terminate();
@@ -224,7 +224,7 @@ fn damage(data: &Path, key: &str) {
 /// This node is one of the two with the newer value, and the other one is down: the remaining copies are no
 /// majority, whatever the third node has.
 #[test]
-fn a_node_that_finds_records_damaged_when_it_starts_is_not_counted_before_it_has_them_again() {
+fn damaged_node_counts_only_after_repair() {
     let mut cluster = Cluster::start(3, &file("commit"));
     write_keys(&mut cluster);
     cluster.members[2].terminate();

@@ -67,8 +67,9 @@ fn is_unknown(error: &[u8]) -> bool {
     text.contains("UNKNOWN")
 }
 
+/// What is done to one key is done as one from all nodes.
 #[test]
-fn what_is_done_to_one_key_is_done_as_one_from_all_nodes() {
+fn single_key_transactions_are_atomic_across_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let tally = all_at_once(&mut cluster, |client| {
         let block: [&[&str]; 3] = [&["INCR", "n"], &["INCRBY", "n", "2"], &["GET", "n"]];
@@ -92,7 +93,7 @@ fn what_is_done_to_one_key_is_done_as_one_from_all_nodes() {
 }
 
 #[test]
-fn who_watches_a_key_changes_what_he_has_seen() {
+fn watch_holds_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let tally = all_at_once(&mut cluster, |client| {
         let ask = || {
@@ -113,7 +114,7 @@ fn who_watches_a_key_changes_what_he_has_seen() {
 }
 
 #[test]
-fn several_keys_are_changed_in_steps_or_not_at_all() {
+fn multi_key_changes_are_stepwise_or_refused() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
     let block: [&[&str]; 3] = [&["SET", "a", "1"], &["INCR", "b"], &["MGET", "a", "b"]];
@@ -145,7 +146,7 @@ fn several_keys_are_changed_in_steps_or_not_at_all() {
 }
 
 #[test]
-fn a_strict_node_runs_no_block_in_steps() {
+fn strict_node_runs_no_block_in_steps() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--multi strict"));
     let mut client = cluster.members[0].connect();
     let Value::Error(error) = client.try_exec(&[&["SET", "a", "1"], &["SET", "b", "1"]]) else {

@@ -103,7 +103,7 @@ fn old_keys_are_there(cluster: &mut Cluster) {
 /// The life of a cluster: from one node with data to three and four nodes, and to entirely
 /// different ones.
 #[test]
-fn a_node_with_data_becomes_a_cluster_whose_members_come_and_go() {
+fn standalone_node_grows_into_a_changing_cluster() {
     let seed = seed(0xd1);
     say(&format!("SEED={seed:#x}"));
     let mut clients = Clients { accounts: Vec::new(), seed };
@@ -155,7 +155,7 @@ fn a_node_with_data_becomes_a_cluster_whose_members_come_and_go() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_in_one_line() {
+fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     let epoch = cluster.members[0].status()["epoch"].clone();
@@ -177,7 +177,7 @@ fn what_cannot_be_is_refused_in_one_line() {
 
 /// Two members are gone, and what clients were told is written may be on them only.
 #[test]
-fn the_last_copy_of_a_write_is_not_given_up_by_mistake() {
+fn last_copy_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
     let mut client = cluster.members[0].connect();
     for key in 0..200 {
@@ -208,8 +208,9 @@ fn the_last_copy_of_a_write_is_not_given_up_by_mistake() {
     }
 }
 
+/// A member with only copies is removed when their loss is accepted.
 #[test]
-fn a_member_with_only_copies_is_removed_when_their_loss_is_accepted() {
+fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
@@ -221,7 +222,7 @@ fn a_member_with_only_copies_is_removed_when_their_loss_is_accepted() {
 
 /// More copies, fewer, and a change that is cancelled.
 #[test]
-fn the_number_of_copies_changes_while_clients_write() {
+fn number_of_copies_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
     clients.go_on(&mut cluster, "four copies", |cluster| {
@@ -257,7 +258,7 @@ fn the_number_of_copies_changes_while_clients_write() {
 /// Deletions and expired keys leave nothing behind once all members have compared their copies. A member
 /// that is away delays that, and does not bring the keys back.
 #[test]
-fn what_is_deleted_is_forgotten_when_all_know_of_it() {
+fn tombstones_are_collected_once_all_know_them() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--repair-interval 1s"));
     let kept = |cluster: &mut Cluster, at: usize| cluster.members[at].metric("gridkv_tombstones");
     let mut client = cluster.members[0].connect();

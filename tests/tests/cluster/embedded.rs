@@ -74,7 +74,7 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
 
 /// A range of keys is in order when all nodes keep it, and has the same keys when one does not.
 #[test]
-fn a_range_has_the_same_keys_on_every_node() {
+fn range_has_the_same_keys_on_every_node() {
     for storages in [["lsm", "lsm"], ["lsm", "memory"]] {
         let place = tempfile::tempdir().unwrap();
         let seed = free_address();
@@ -107,7 +107,7 @@ fn a_range_has_the_same_keys_on_every_node() {
 }
 
 #[test]
-fn two_engines_of_one_cluster_serve_the_same_keys() {
+fn two_engines_of_one_cluster_serve_same_keys() {
     let place = tempfile::tempdir().unwrap();
     let seed = free_address();
     let one = open(&place.path().join("n1"), seed, None);

@@ -85,7 +85,7 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn every_node_shows_the_slots_as_they_are_placed() {
+fn every_node_shows_slots_as_they_are_placed() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
     (0..300).for_each(|it| assert_eq!(writer.ask(&format!("SET key:{it} value")), ok()));
@@ -148,8 +148,9 @@ fn every_node_shows_the_slots_as_they_are_placed() {
     }
 }
 
+/// The slots of a node that is gone are led by those that have copies.
 #[test]
-fn the_slots_of_a_node_that_is_gone_are_led_by_those_that_have_copies() {
+fn replicas_lead_a_gone_nodes_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
     let all = shards(&mut client);
@@ -185,8 +186,9 @@ fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
     hosts.collect()
 }
 
+/// Clients are told where they have reached a node and what the others announce.
 #[test]
-fn clients_are_told_where_they_have_reached_a_node_and_what_the_others_announce() {
+fn clients_see_reached_and_announced_addresses() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     for member in &mut cluster.members {
         member.host = [0, 0, 0, 0].into();
@@ -296,7 +298,7 @@ fn scan_is_divided_for_connections_that_say_so() {
 
 /// A client that still knows the old masters asks no others, so that each of them shows all keys.
 #[test]
-fn no_key_is_left_out_after_slots_have_new_masters() {
+fn scan_misses_no_key_after_leaders_change() {
     const COUNT: usize = 200;
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut writer = cluster.members[0].connect_at("all");
@@ -312,8 +314,9 @@ fn no_key_is_left_out_after_slots_have_new_masters() {
     assert!(scan(&mut client, "COUNT 50").len() < COUNT, "it knows the new masters");
 }
 
+/// Of flushes that are sent to all masters one is carried out.
 #[test]
-fn of_flushes_that_are_sent_to_all_masters_one_is_carried_out() {
+fn flush_sent_to_all_masters_runs_once() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
     let epoch = |client: &mut Client| -> u64 {

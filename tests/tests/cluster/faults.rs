@@ -40,7 +40,7 @@ fn tell(accounts: &[Account]) {
 }
 
 #[test]
-fn a_killed_node_comes_back_and_catches_up() {
+fn killed_node_comes_back_and_catches_up() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 1], seed(0xc1));
     let load = Load::start(&options);
@@ -61,7 +61,7 @@ fn a_killed_node_comes_back_and_catches_up() {
 }
 
 #[test]
-fn a_paused_node_comes_back_and_has_lost_nothing() {
+fn paused_node_comes_back_and_has_lost_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let options = options(&cluster, [0, 1], seed(0xc2));
     let load = Load::start(&options);
@@ -81,8 +81,9 @@ fn a_paused_node_comes_back_and_has_lost_nothing() {
     verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
 }
 
+/// A node that ends in order says that it leaves.
 #[test]
-fn a_node_that_ends_in_order_says_that_it_leaves() {
+fn orderly_shutdown_announces_the_departure() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 1], seed(0xc3));
     let load = Load::start(&options);
@@ -103,7 +104,7 @@ fn a_node_that_ends_in_order_says_that_it_leaves() {
 }
 
 #[test]
-fn what_was_acknowledged_outlives_all_three() {
+fn acknowledged_writes_outlive_all_three_nodes() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 2], seed(0xc4));
     let load = Load::start(&options);
@@ -122,7 +123,7 @@ fn what_was_acknowledged_outlives_all_three() {
 }
 
 #[test]
-fn one_node_of_three_refuses_until_another_is_back() {
+fn minority_refuses_until_a_peer_returns() {
     let mut cluster = Cluster::start(3, &Spec::file());
     assert_eq!(cluster.members[0].connect_at("all").ask("SET key value"), ok());
     cluster.members[1].kill();
@@ -143,8 +144,9 @@ fn one_node_of_three_refuses_until_another_is_back() {
     assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("other"));
 }
 
+/// A node that has lost its memory says so and is filled again.
 #[test]
-fn a_node_that_has_lost_its_memory_says_so_and_is_filled_again() {
+fn erased_memory_node_is_filled_again() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let options = options(&cluster, [0, 1], seed(0xc5));
     let load = Load::start(&options);

@@ -21,7 +21,7 @@ fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
 
 /// It was a single node: its keys would be on one of four nodes, and reads might miss them.
 #[test]
-fn a_node_that_holds_keys_of_its_own_is_not_let_in_and_keeps_them() {
+fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let epoch = cluster.members[0].status()["epoch"].clone();
     let newcomer = cluster.plan(Some(cluster.members[0].address));
@@ -97,19 +97,20 @@ fn loses_its_directory(spec: &Spec, is_given_up: bool) {
     }
 }
 
+/// A first node that has lost its directory acknowledges nothing.
 #[test]
-fn a_first_node_that_has_lost_its_directory_acknowledges_nothing() {
+fn erased_first_node_acknowledges_nothing() {
     loses_its_directory(&Spec::file(), false);
 }
 
 #[test]
-fn nor_does_one_that_the_others_have_given_up() {
+fn nor_does_one_that_others_have_given_up() {
     loses_its_directory(&Spec::memory(), true);
 }
 
 /// If all nodes name each other, the one that is told to form a cluster joins an existing one.
 #[test]
-fn a_node_that_may_form_a_cluster_and_knows_members_of_one_joins_it() {
+fn founder_joins_a_cluster_that_it_knows() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
     let third = cluster.plan(Some(cluster.members[0].address));
     let arguments = &mut cluster.members[third].arguments;
@@ -130,7 +131,7 @@ fn only_a_node_of_a_cluster_forms_one() {
 
 /// The three lines that a new user copies, with other addresses and directories.
 #[test]
-fn the_three_commands_of_the_readme_form_a_cluster() {
+fn three_commands_of_the_readme_form_a_cluster() {
     let readme = concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md");
     let readme = std::fs::read_to_string(readme).unwrap();
     let lines = readme.lines().filter(|line| line.contains("--release -- --node-id"));
@@ -164,7 +165,7 @@ fn the_three_commands_of_the_readme_form_a_cluster() {
 /// A member that finds another node than its own at an address sends only one message: it ends the
 /// connection as soon as it knows the other node.
 #[test]
-fn what_a_member_says_when_it_dials_is_enough_to_form_no_second_cluster() {
+fn members_greeting_prevents_a_second_cluster() {
     let mut cluster = Cluster::planned(1, &Spec::memory());
     let node = &mut cluster.members[0];
     node.arguments = without(&node.arguments, &["--bootstrap"]);

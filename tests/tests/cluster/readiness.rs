@@ -18,7 +18,7 @@ fn wait_until_unready(cluster: &mut Cluster, member: usize, why: &str) {
 }
 
 #[test]
-fn who_is_ready_serves_requests_at_quorum_at_once() {
+fn ready_node_serves_quorum_at_once() {
     let mut cluster = Cluster::start(3, &Spec::file());
     for member in 0..3 {
         until("it is ready", || ready(&mut cluster, member) == (200, "ready\n".to_owned()));
@@ -37,7 +37,7 @@ fn who_is_ready_serves_requests_at_quorum_at_once() {
 }
 
 #[test]
-fn who_lacks_a_majority_is_not_ready() {
+fn node_without_a_majority_is_not_ready() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let admin = cluster.members[0].program().admin.to_string();
     let verdict = |code: i32, line: &str| {
@@ -64,7 +64,7 @@ fn who_lacks_a_majority_is_not_ready() {
 }
 
 #[test]
-fn who_is_no_member_is_not_ready() {
+fn nonmember_is_not_ready() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
     for number in 0..50 {

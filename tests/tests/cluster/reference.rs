@@ -73,7 +73,7 @@ fn metrics(text: &mut String, page: &str) {
 }
 
 #[test]
-fn the_reference_has_all_options_commands_and_metrics() {
+fn reference_has_all_options_commands_and_metrics() {
     let mut cluster = Cluster::start(1, &Spec::memory());
     let member = &mut cluster.members[0];
     let mut text = "# Reference\n\nAll that a node of a cluster has, written by a test from the program itself. \

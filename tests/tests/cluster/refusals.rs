@@ -7,7 +7,7 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
 
 #[test]
-fn a_node_without_an_address_for_others_cannot_join() {
+fn node_without_an_address_for_others_cannot_join() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
     let ended = run(command(&[
@@ -25,7 +25,7 @@ fn a_node_without_an_address_for_others_cannot_join() {
 }
 
 #[test]
-fn a_node_of_another_cluster_name_is_refused() {
+fn node_of_another_cluster_name_is_refused() {
     let mut cluster = Cluster::start(1, &Spec::memory());
     let other = cluster.plan(Some(cluster.members[0].address));
     cluster.members[other].arguments.extend(["--cluster-name", "other"].map(str::to_owned));
@@ -38,7 +38,7 @@ fn a_node_of_another_cluster_name_is_refused() {
 /// The members vote on a flush. Here it is requested from a member that no other member answers, so
 /// nobody could vote, and the data stays.
 #[test]
-fn a_flush_that_no_majority_was_asked_for_is_refused_and_never_happens() {
+fn flush_without_a_majority_never_happens() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect_at("all");
     assert_eq!(client.ask("SET key value"), ok());
@@ -50,8 +50,9 @@ fn a_flush_that_no_majority_was_asked_for_is_refused_and_never_happens() {
     assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
 }
 
+/// Copies for which there are no nodes are refused until they have joined.
 #[test]
-fn copies_for_which_there_are_no_nodes_are_refused_until_they_have_joined() {
+fn copies_are_refused_until_enough_nodes_join() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
@@ -65,8 +66,9 @@ fn copies_for_which_there_are_no_nodes_are_refused_until_they_have_joined() {
     assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
 }
 
+/// A seed that does not answer is tried until it does.
 #[test]
-fn a_seed_that_does_not_answer_is_tried_until_it_does() {
+fn silent_seed_is_retried() {
     let mut cluster = Cluster::planned(2, &Spec::memory().with("--replicas 2"));
     cluster.members[1].start();
     let address = cluster.members[0].address.to_string();
@@ -82,7 +84,7 @@ fn a_seed_that_does_not_answer_is_tried_until_it_does() {
 }
 
 #[test]
-fn a_node_of_another_protocol_is_named() {
+fn node_of_another_protocol_is_named() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let preamble = gridkv_cluster::wire::preamble::Preamble::new(0, false);
     let theirs =
@@ -114,7 +116,7 @@ fn a_node_of_another_protocol_is_named() {
 /// A copy of a data directory, started beside the original, ends and reports the reason; the
 /// original goes on.
 #[test]
-fn of_two_nodes_with_one_identity_the_later_one_ends() {
+fn later_duplicate_identity_exits() {
     let mut cluster = Cluster::start(3, &Spec::file());
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     assert!(cluster.members[2].terminate().success());

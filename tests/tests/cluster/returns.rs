@@ -7,7 +7,7 @@ use gridkv_tests::until;
 
 /// The coordinator's record of its peers' lag was lost with its process.
 #[test]
-fn what_was_missed_before_the_coordinators_restart_is_fetched_by_who_has_missed_it() {
+fn missed_writes_are_fetched_after_coordinator_restart() {
     const KEY_COUNT: usize = 300;
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect_at("all");

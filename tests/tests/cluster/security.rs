@@ -67,7 +67,7 @@ fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
 }
 
 #[test]
-fn a_list_of_keys_says_who_is_let_in() {
+fn list_of_keys_says_who_is_let_in() {
     let mut cluster = with_trusted_keys("sign");
     assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
@@ -89,8 +89,9 @@ fn a_list_of_keys_says_who_is_let_in() {
     is_refused(&mut cluster, unsigned, &["one signs and the other does not"]);
 }
 
+/// Nodes encrypt what they say to each other where they are told to.
 #[test]
-fn nodes_encrypt_what_they_say_to_each_other_where_they_are_told_to() {
+fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
     let long = "value".repeat(1 << 20);
     assert_eq!(cluster.members[2].connect().ask(&format!("SET key {long}")), ok());
@@ -120,8 +121,9 @@ fn nodes_encrypt_what_they_say_to_each_other_where_they_are_told_to() {
     assert_eq!(record, [22, 3, 1], "a handshake");
 }
 
+/// A key that is revoked at one node is shut out by all.
 #[test]
-fn a_key_that_is_revoked_at_one_node_is_shut_out_by_all() {
+fn revoked_key_is_shut_out_everywhere() {
     let mut cluster = with_trusted_keys("sign");
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     let admin = cluster.members[0].program().admin.to_string();
@@ -146,7 +148,7 @@ fn a_key_that_is_revoked_at_one_node_is_shut_out_by_all() {
 
 /// With one of three members away, no majority of those that would remain answers.
 #[test]
-fn revoked_key_is_shut_out_while_a_member_is_away() {
+fn revocation_works_while_a_member_is_away() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
     let admin = cluster.members[0].program().admin.to_string();
@@ -168,8 +170,9 @@ fn revoked_key_is_shut_out_while_a_member_is_away() {
     });
 }
 
+/// A newcomer is let in once its key is trusted by nodes that run.
 #[test]
-fn a_newcomer_is_let_in_once_its_key_is_trusted_by_nodes_that_run() {
+fn newcomer_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
     let newcomer = cluster.plan(Some(cluster.members[0].address));
     let own = cluster.members[newcomer].keygen();
@@ -219,7 +222,7 @@ fn listen_between(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<()>
 }
 
 #[test]
-fn nobody_is_between_nodes_that_encrypt() {
+fn encrypted_links_admit_no_middleman() {
     let mut cluster = Cluster::planned(1, &Spec::memory().with("--cluster-security tls"));
     let between = TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.plan(Some(between.local_addr().unwrap()));
@@ -239,7 +242,7 @@ fn nobody_is_between_nodes_that_encrypt() {
 }
 
 #[test]
-fn the_key_of_the_cluster_says_who_is_let_in() {
+fn key_of_cluster_says_who_is_let_in() {
     let place = tempfile::tempdir().unwrap();
     let (ours, other) = (place.path().join("ours.key"), place.path().join("other.key"));
     let key = keygen_line(&["--new-cluster-key", text(&ours)], "cluster key");

@@ -53,8 +53,9 @@ fn collect(listener: &TcpListener) -> Vec<Span> {
     spans
 }
 
+/// All nodes that take part in an operation send spans of one trace.
 #[test]
-fn all_nodes_that_take_part_in_an_operation_send_spans_of_one_trace() {
+fn spans_of_all_nodes_share_one_trace() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let collector = format!("--otlp http://{}", listener.local_addr().unwrap());
     let spec = Spec::memory().with("--trace-sample 1").with(&collector);

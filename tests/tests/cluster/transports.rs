@@ -43,7 +43,7 @@ fn nodes_over_quic_serve_what_the_others_wrote() {
 
 /// Also without keys that are trusted: each node has one of its own.
 #[test]
-fn a_node_that_was_killed_is_found_again_over_quic() {
+fn killed_node_reconnects_over_quic() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--transport quic"));
     let long = "value".repeat(100_000);
     assert_eq!(cluster.members[2].connect_at("all").ask(&format!("SET key {long}")), ok());
@@ -59,7 +59,7 @@ fn a_node_that_was_killed_is_found_again_over_quic() {
 }
 
 #[test]
-fn a_node_with_another_transport_is_told() {
+fn node_with_another_transport_is_told() {
     for [members, newcomer, line] in [
         ["quic", "tcp", "a node without QUIC is refused"],
         ["tcp", "quic", "a node with QUIC is refused"],
@@ -78,7 +78,7 @@ fn a_node_with_another_transport_is_told() {
 }
 
 #[test]
-fn transports_that_cannot_be_are_refused_with_what_can() {
+fn invalid_transport_lists_the_valid_ones() {
     let address = free_address().to_string();
     for (options, expected) in [
         ("--transport pigeon", "one of quic, tcp, tls is needed"),
@@ -135,7 +135,7 @@ fn listen_between(own: SocketAddr, wanted: SocketAddr) {
 }
 
 #[test]
-fn nobody_is_between_nodes_over_quic() {
+fn quic_links_admit_no_middleman() {
     let mut cluster = Cluster::planned(1, &Spec::memory().with("--transport quic"));
     let between = free_address();
     cluster.plan(Some(between));

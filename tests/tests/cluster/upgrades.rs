@@ -59,8 +59,9 @@ impl Drop for End<'_> {
     }
 }
 
+/// No request fails while nodes are upgraded one by one.
 #[test]
-fn no_request_fails_while_nodes_are_upgraded_one_by_one() {
+fn rolling_upgrade_fails_no_request() {
     // Nodes of the previous release.
     let old = ["--protocol".to_owned(), VERSION_MIN.to_string()];
     let mut cluster = Cluster::start(MEMBER_COUNT, &Spec::file().with(&old.join(" ")));

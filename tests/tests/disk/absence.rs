@@ -93,7 +93,7 @@ impl Rig {
 }
 
 #[test]
-fn an_absence_is_shown_when_the_deletion_is_durable() {
+fn absence_is_shown_when_the_deletion_is_durable() {
     for shape in SHAPES {
         let rig = Rig::start(shape);
         rig.check(&["DEL", "k"], &Value::Integer(1));

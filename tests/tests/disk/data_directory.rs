@@ -21,7 +21,7 @@ fn key_count(node: &Node) -> Value {
 }
 
 #[test]
-fn everything_is_there_after_a_restart_on_more_or_fewer_cores() {
+fn restart_with_other_core_counts_keeps_everything() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let node = Node::open(on_disk(Shape { cores: 2, shards: 3 }, &data));
@@ -63,7 +63,7 @@ fn everything_is_there_after_a_restart_on_more_or_fewer_cores() {
 }
 
 #[test]
-fn what_was_flushed_stays_away_after_a_restart() {
+fn flush_survives_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 2 }, &data));
@@ -80,8 +80,9 @@ fn what_was_flushed_stays_away_after_a_restart() {
     node.stop();
 }
 
+/// A directory that cannot be used is refused with what to do.
 #[test]
-fn a_directory_that_cannot_be_used_is_refused_with_what_to_do() {
+fn unusable_directory_is_refused_with_advice() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let shape = Shape { cores: 1, shards: 2 };
@@ -134,7 +135,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room() {
+fn full_disk_refuses_writes_until_there_is_room() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("disk");
     let Some(_disk) = SmallDisk::mount(&path) else {
@@ -178,8 +179,9 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     node.stop();
 }
 
+/// Whatever ends the program in order leaves all of it.
 #[test]
-fn whatever_ends_the_program_in_order_leaves_all_of_it() {
+fn orderly_exit_keeps_all_data() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let data = data.to_str().unwrap();
@@ -202,7 +204,7 @@ fn whatever_ends_the_program_in_order_leaves_all_of_it() {
 }
 
 #[test]
-fn the_program_keeps_its_keys_on_disk_unless_told_otherwise() {
+fn program_stores_on_disk_by_default() {
     let config = gridkv::Config::default();
     assert_eq!(config.storage, "file");
     assert_eq!(config.durability, gridkv::Durability::Commit);

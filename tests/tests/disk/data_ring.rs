@@ -118,8 +118,9 @@ fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsi
     with(with(builder, "data", data.to_str().expect("a plain name")), "sync", "fdatasync")
 }
 
+/// Writes are answered when the ring says that they are on disk.
 #[test]
-fn writes_are_answered_when_the_ring_says_that_they_are_on_disk() {
+fn writes_are_answered_after_the_rings_completion() {
     for shape in SHAPES {
         let room = tempfile::tempdir().unwrap();
         let write_count = Arc::new(AtomicUsize::new(0));
@@ -148,7 +149,7 @@ fn writes_are_answered_when_the_ring_says_that_they_are_on_disk() {
 }
 
 #[test]
-fn a_data_directory_has_one_user_and_one_number_of_shards() {
+fn directory_has_one_user_and_shard_count() {
     let room = tempfile::tempdir().unwrap();
     let write_count = Arc::new(AtomicUsize::new(0));
     let open = |shape| install(builder(shape), room.path(), &write_count).open();

@@ -24,8 +24,9 @@ fn until_read(control: &Control, key: &str) {
     until("the read is begun", || control.reads().iter().any(|it| it == key));
 }
 
+/// Commands on a key keep their order while the first waits for the disk.
 #[test]
-fn commands_on_a_key_keep_their_order_while_the_first_waits_for_the_disk() {
+fn commands_keep_order_behind_a_disk_read() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         for key in node.key_of_each_shard() {
@@ -84,8 +85,9 @@ fn other_keys_are_served_while_one_waits() {
     }
 }
 
+/// Answers of another core arrive in the order in which they are ready.
 #[test]
-fn answers_of_another_core_arrive_in_the_order_in_which_they_are_ready() {
+fn forwarded_answers_arrive_as_they_become_ready() {
     let (node, control) = start(SHAPES[1]);
     let keys = [node.keys_of(0, 20), node.keys_of(1, 20)].concat();
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
@@ -109,7 +111,7 @@ fn answers_of_another_core_arrive_in_the_order_in_which_they_are_ready() {
 }
 
 #[test]
-fn commands_over_many_keys_wait_for_those_on_disk() {
+fn multi_key_commands_wait_for_the_disk() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let mut client = node.connect();
@@ -132,7 +134,7 @@ fn commands_over_many_keys_wait_for_those_on_disk() {
 }
 
 #[test]
-fn a_scan_over_keys_on_disk_is_complete() {
+fn scan_over_keys_on_disk_is_complete() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let mut client = node.connect();
@@ -167,8 +169,9 @@ fn a_scan_over_keys_on_disk_is_complete() {
     }
 }
 
+/// A read that fails is an error for one command and others go on.
 #[test]
-fn a_read_that_fails_is_an_error_for_one_command_and_others_go_on() {
+fn failed_read_fails_one_command() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         for key in node.key_of_each_shard() {
@@ -230,7 +233,7 @@ fn writes_wait_for_room_in_the_log() {
 
 /// Commands with several writes, each of which may have to wait.
 #[test]
-fn commands_of_several_writes_are_done_once_when_the_log_has_no_room() {
+fn multi_write_commands_run_once_under_backpressure() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.keys_of(0, 4);
@@ -292,7 +295,7 @@ fn calls_of_the_api_wait_for_the_disk() {
 }
 
 #[test]
-fn a_batch_waits_for_its_keys_together() {
+fn batch_waits_for_its_keys_together() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let handle = node.engine.handle();
@@ -321,8 +324,9 @@ fn a_batch_waits_for_its_keys_together() {
     }
 }
 
+/// What waits for the disk is answered before the node ends.
 #[test]
-fn what_waits_for_the_disk_is_answered_before_the_node_ends() {
+fn shutdown_answers_requests_waiting_for_disk() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.key_of_each_shard();

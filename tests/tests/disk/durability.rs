@@ -40,7 +40,7 @@ fn until_applied(control: &Control, count: usize) {
 }
 
 #[test]
-fn a_set_is_answered_when_it_is_durable() {
+fn set_is_answered_when_it_is_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         control.hold_commits();
@@ -61,8 +61,9 @@ fn a_set_is_answered_when_it_is_durable() {
     }
 }
 
+/// Commands over many keys are answered when all of it is durable.
 #[test]
-fn commands_over_many_keys_are_answered_when_all_of_it_is_durable() {
+fn multi_key_replies_wait_for_all_logs() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.key_of_each_shard();
@@ -88,7 +89,7 @@ fn commands_over_many_keys_are_answered_when_all_of_it_is_durable() {
 }
 
 #[test]
-fn calls_of_the_api_return_when_they_are_durable() {
+fn calls_of_api_return_when_they_are_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let handle = node.engine.handle();
@@ -126,8 +127,9 @@ fn calls_of_the_api_return_when_they_are_durable() {
     }
 }
 
+/// A value is shown when its write is durable and others at once.
 #[test]
-fn a_value_is_shown_when_its_write_is_durable_and_others_at_once() {
+fn value_is_shown_only_when_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.keys_of(0, 2);
@@ -161,8 +163,9 @@ fn a_value_is_shown_when_its_write_is_durable_and_others_at_once() {
     }
 }
 
+/// A held reply holds back what follows it on its connection only.
 #[test]
-fn a_held_reply_holds_back_what_follows_it_on_its_connection_only() {
+fn held_reply_delays_only_its_connection() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.key_of_each_shard();
@@ -218,8 +221,9 @@ fn long_pipelines_of_writes_are_answered_in_full() {
     }
 }
 
+/// When the log fails held writes are unknown and later ones refused.
 #[test]
-fn when_the_log_fails_held_writes_are_unknown_and_later_ones_refused() {
+fn failed_log_makes_held_writes_unknown() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.keys_of(0, 3);
@@ -264,7 +268,7 @@ fn when_the_log_fails_held_writes_are_unknown_and_later_ones_refused() {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_serves_reads_and_deletions() {
+fn full_disk_serves_reads_and_deletions_only() {
     let (node, control) = start(SHAPES[1]);
     let mut client = node.connect();
     for key in node.key_of_each_shard() {
@@ -283,8 +287,9 @@ fn a_full_disk_refuses_writes_and_serves_reads_and_deletions() {
     node.stop();
 }
 
+/// Flushing waits for room in every log and is answered when all is durable.
 #[test]
-fn flushing_waits_for_room_in_every_log_and_is_answered_when_all_is_durable() {
+fn flush_waits_for_every_log() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let mut client = node.connect();
@@ -323,8 +328,9 @@ fn flushing_waits_for_room_in_every_log_and_is_answered_when_all_is_durable() {
     }
 }
 
+/// A write can be more or less durable than the node is told.
 #[test]
-fn a_write_can_be_more_or_less_durable_than_the_node_is_told() {
+fn write_may_choose_its_own_durability() {
     let set = |node: &Node, key: &str, durability| {
         let options = SetOptions { durability: Some(durability), ..SetOptions::default() };
         let (store, key) = (node.engine.handle().blocking(), key.to_owned());
@@ -361,8 +367,9 @@ fn a_write_can_be_more_or_less_durable_than_the_node_is_told() {
     }
 }
 
+/// Durability can be changed as far as the stores can follow.
 #[test]
-fn durability_can_be_changed_as_far_as_the_stores_can_follow() {
+fn durability_changes_within_the_stores_limits() {
     let (node, control) = open(with(builder(SHAPES[1]), "durability", "interval:2s"));
     let mut client = node.connect();
     let appendfsync = |client: &mut Client| match client.ask("CONFIG GET appendfsync") {
@@ -410,7 +417,7 @@ fn held_replies_leave_before_the_node_ends() {
 
 /// Simulates a clock that went back while the node was down.
 #[test]
-fn new_writes_win_over_what_a_store_had_before() {
+fn new_writes_win_over_what_store_had_before() {
     let control = Control::default();
     let before = Version { timestamp: Timestamp(u64::MAX >> 1), node: NodeId(0) };
     control.set_version_max(before);

@@ -123,13 +123,14 @@ fn assert_syncs(load: Load) {
 }
 
 #[test]
-fn a_smooth_load_is_synced_at_least_once_an_interval() {
+fn smooth_load_is_synced_at_least_once_interval() {
     let (interval, pause) = (Duration::from_millis(200), Duration::from_millis(4));
     assert_syncs(Load { interval, batch: 1, pause, window: 1 });
 }
 
+/// Writes back to back are synced at least once an interval.
 #[test]
-fn writes_back_to_back_are_synced_at_least_once_an_interval() {
+fn steady_writes_are_synced_each_interval() {
     // Shorter, since a full file is synced, too, and these writes fill some.
     let (interval, pause) = (Duration::from_millis(50), Duration::ZERO);
     assert_syncs(Load { interval, batch: 100, pause, window: 16 });

@@ -44,7 +44,7 @@ fn damage(data: &Path, key: &str) {
 }
 
 #[test]
-fn check_tells_a_sound_directory_from_a_damaged_one() {
+fn check_tells_sound_directory_from_damaged_one() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     fill(&data);
@@ -74,7 +74,7 @@ fn check_tells_a_sound_directory_from_a_damaged_one() {
 }
 
 #[test]
-fn check_says_in_one_line_why_it_cannot_read() {
+fn check_explains_an_unreadable_directory() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let refused = |data: &Path| {
@@ -89,8 +89,9 @@ fn check_says_in_one_line_why_it_cannot_read() {
     assert!(said.contains(&format!("in use by process {}", program.id())), "{said}");
 }
 
+/// A snapshot of a running node is checked and restored by the program.
 #[test]
-fn a_snapshot_of_a_running_node_is_checked_and_restored_by_the_program() {
+fn live_snapshot_is_checked_and_restored() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let mut program = start(&data, &["--shards", "3", "--password", "secret"]);
@@ -137,7 +138,7 @@ fn a_snapshot_of_a_running_node_is_checked_and_restored_by_the_program() {
 }
 
 #[test]
-fn a_restore_that_fails_leaves_no_directory() {
+fn restore_that_fails_leaves_no_directory() {
     let place = tempfile::tempdir().unwrap();
     let (from, to) = (place.path().join("nothing"), place.path().join("restored"));
     let restore = |from: &Path, more: &[&str]| {
@@ -169,7 +170,7 @@ fn a_restore_that_fails_leaves_no_directory() {
 }
 
 #[test]
-fn an_identity_is_made_once_shown_and_certified() {
+fn identity_is_made_once_shown_and_certified() {
     let place = tempfile::tempdir().unwrap();
     let (data, cluster_key) = (place.path().join("data"), place.path().join("cluster.key"));
     let (data, cluster_key) = (data.to_str().unwrap(), cluster_key.to_str().unwrap());

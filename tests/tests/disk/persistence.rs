@@ -14,8 +14,9 @@ fn figure(report: &str, name: &str) -> f64 {
     value.parse().unwrap_or_else(|_| panic!("{name} is {value}"))
 }
 
+/// A node whose log has failed is not ready and says why.
 #[test]
-fn a_node_whose_log_has_failed_is_not_ready_and_says_why() {
+fn failed_log_makes_the_node_unready() {
     let control = Control::default();
     let node = with(control.install(builder(SHAPES[1])), "admin", "127.0.0.1:0");
     let node = Node::open(node);
@@ -49,8 +50,9 @@ fn node_with_full_disk_is_ready_for_reads() {
     node.stop();
 }
 
+/// The figures of the logs are in info and in the metrics.
 #[test]
-fn the_figures_of_the_logs_are_in_info_and_in_the_metrics() {
+fn log_figures_are_in_info_and_metrics() {
     let data = tempfile::tempdir().unwrap();
     let on_disk = with(builder(SHAPES[2]), "data", data.path().to_str().unwrap());
     let on_disk = with(with(on_disk, "segment", "1MiB"), "admin", "127.0.0.1:0");

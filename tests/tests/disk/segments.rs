@@ -11,8 +11,9 @@ const REFUSED: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
 /// The message for them.
 const ALLOWED: &str = "1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB is needed";
 
+/// The program refuses segments that the format has no room for.
 #[test]
-fn the_program_refuses_segments_that_the_format_has_no_room_for() {
+fn program_refuses_oversized_segments() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let to = data.to_str().unwrap();
@@ -29,8 +30,9 @@ fn the_program_refuses_segments_that_the_format_has_no_room_for() {
     assert!(help.contains("a power of two, 1MiB to 64MiB"), "{help}");
 }
 
+/// Restore refuses them too and takes the largest there is.
 #[test]
-fn restore_refuses_them_too_and_takes_the_largest_there_is() {
+fn restore_refuses_oversized_segments() {
     let place = tempfile::tempdir().unwrap();
     let (data, to) = (place.path().join("data"), place.path().join("restored"));
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
@@ -55,7 +57,7 @@ fn restore_refuses_them_too_and_takes_the_largest_there_is() {
 }
 
 #[test]
-fn the_library_refuses_them_by_name_and_by_number() {
+fn library_refuses_them_by_name_and_by_number() {
     for size in REFUSED {
         let refused = builder(SHAPES[0]).set("segment", size).unwrap_err();
         assert!(matches!(refused, ConfigError::Invalid { .. }), "{refused}");

@@ -38,8 +38,9 @@ fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
     (0..COUNTER_COUNT).map(value).collect()
 }
 
+/// A snapshot taken while writes go on is the state of one moment.
 #[test]
-fn a_snapshot_taken_while_writes_go_on_is_the_state_of_one_moment() {
+fn snapshot_beside_writes_shows_one_moment() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
         let place = tempfile::tempdir().unwrap();
         let node = Node::open(on_disk(shape, &place.path().join("data")));
@@ -96,8 +97,9 @@ fn a_snapshot_taken_while_writes_go_on_is_the_state_of_one_moment() {
     }
 }
 
+/// A snapshot stays as it was while the log is compacted.
 #[test]
-fn a_snapshot_stays_as_it_was_while_the_log_is_compacted() {
+fn snapshot_is_unchanged_by_compaction() {
     let place = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[0], &place.path().join("data")));
     let store = node.engine.handle().blocking();
@@ -180,7 +182,7 @@ fn bgsave_save_lastsave_and_info_tell_of_snapshots() {
 }
 
 #[test]
-fn a_store_in_memory_refuses_snapshots_and_says_why() {
+fn store_in_memory_refuses_snapshots_and_says_why() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
@@ -238,8 +240,9 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
     node.stop();
 }
 
+/// Snapshots beside files that are freed and deleted all succeed and hold what was acknowledged.
 #[test]
-fn snapshots_beside_files_that_are_freed_and_deleted_all_succeed_and_hold_what_was_acknowledged() {
+fn snapshots_beside_file_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
     let place = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[2], &place.path().join("data")));

@@ -26,7 +26,7 @@ impl Mirror {
 /// The follower gets every change once, in the order of its key, for any writers and any number of
 /// cores.
 #[test]
-fn a_follower_has_what_the_store_has() {
+fn follower_has_what_the_store_has() {
     for shape in SHAPES {
         let node = Node::open(builder(shape).change_log(64 << 20));
         let store = node.engine.handle();
@@ -69,8 +69,9 @@ fn a_follower_has_what_the_store_has() {
     }
 }
 
+/// A follower goes on where it was and is told what it has missed.
 #[test]
-fn a_follower_goes_on_where_it_was_and_is_told_what_it_has_missed() {
+fn follower_resumes_and_learns_of_gaps() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
     let store = engine.handle().blocking();
     let set = |key: &str| store.set(key, "value").unwrap();
@@ -114,7 +115,7 @@ fn a_follower_goes_on_where_it_was_and_is_told_what_it_has_missed() {
 }
 
 #[test]
-fn what_is_on_disk_is_shown_whatever_a_write_waits_for() {
+fn durable_changes_are_shown_at_any_durability() {
     for durability in ["commit", "interval:10ms", "none"] {
         let place = tempfile::tempdir().unwrap();
         let builder = Engine::builder().data(place.path()).cores(1).change_log(1 << 20);
@@ -136,7 +137,7 @@ fn what_is_on_disk_is_shown_whatever_a_write_waits_for() {
 
 /// The loop of the core stands still while tasks run.
 #[test]
-fn what_tasks_on_the_cores_write_is_shown_while_they_go_on() {
+fn running_tasks_writes_reach_followers() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(1 << 20).open().unwrap();
     let store = engine.handle();
     let mut changes = store.changes().unwrap();
@@ -154,7 +155,7 @@ fn what_tasks_on_the_cores_write_is_shown_while_they_go_on() {
 }
 
 #[test]
-fn an_engine_that_keeps_no_changes_says_so() {
+fn engine_that_keeps_no_changes_says_so() {
     let engine = Engine::builder().storage("memory").cores(1).open().unwrap();
     assert_eq!(engine.handle().changes().map(|_| ()), Err(Error::NotFollowed));
     engine.shutdown().unwrap();

@@ -41,8 +41,9 @@ fn commands_on_many_keys_reach_all_cores() {
     }
 }
 
+/// A command on more keys than are waited for at once is answered without more input.
 #[test]
-fn a_command_on_more_keys_than_are_waited_for_at_once_is_answered_without_more_input() {
+fn very_wide_command_needs_no_more_input() {
     let node = Node::on_two_cores();
     for shard in [0, 1] {
         // More than the 16 outstanding requests that a connection begins with, and fewer than a
@@ -56,7 +57,7 @@ fn a_command_on_more_keys_than_are_waited_for_at_once_is_answered_without_more_i
 }
 
 #[test]
-fn a_key_moves_between_cores_with_its_value_and_expiry() {
+fn rename_across_cores_keeps_value_and_expiry() {
     let node = Node::on_two_cores();
     let (here, there) = (&node.keys_of(0, 1)[0], &node.keys_of(1, 1)[0]);
     for (from, to) in [(here, there), (there, here)] {
@@ -86,7 +87,7 @@ fn a_key_moves_between_cores_with_its_value_and_expiry() {
 /// at most one may win. When all have their answers, either all keys have the winner's number or
 /// none exists.
 #[test]
-fn msetnx_sets_all_keys_or_none_whoever_else_does() {
+fn msetnx_sets_all_keys_or_none() {
     const WRITERS: usize = 4;
     let node = Node::on_two_cores();
     let keys = [node.keys_of(0, 3), node.keys_of(1, 3)].concat();
@@ -179,7 +180,7 @@ fn panic_on(node: &Node, key: &str) {
 }
 
 #[test]
-fn a_panic_ends_its_core_and_the_other_serves_on() {
+fn panic_ends_its_core_and_other_serves_on() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;
@@ -227,8 +228,9 @@ fn a_panic_ends_its_core_and_the_other_serves_on() {
     assert!(node.engine.shutdown().is_err(), "a core has panicked, and that is said");
 }
 
+/// Clients of a dead core do not count against the limit.
 #[test]
-fn clients_of_a_dead_core_do_not_count_against_the_limit() {
+fn dead_cores_clients_free_the_limit() {
     let node = Node::open(with(builder(SHAPES[1]), "max_clients", "4"));
     if node.engine.core_count() < 2 {
         return;
@@ -248,7 +250,7 @@ fn clients_of_a_dead_core_do_not_count_against_the_limit() {
 
 /// Requests to a core, and calls of the embedded API, that are not finished when it ends.
 #[test]
-fn whatever_is_under_way_to_a_core_that_ends_is_answered() {
+fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
         let node = Node::on_two_cores();
         if node.engine.core_count() < 2 {
@@ -330,8 +332,9 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
     results
 }
 
+/// A core that is behind holds up those who ask it and nobody else.
 #[test]
-fn a_core_that_is_behind_holds_up_those_who_ask_it_and_nobody_else() {
+fn slow_core_delays_only_its_callers() {
     let node = Node::on_two_cores();
     if node.engine.core_count() < 2 {
         return;
@@ -383,7 +386,7 @@ fn a_core_that_is_behind_holds_up_those_who_ask_it_and_nobody_else() {
 /// A thread that becomes a core belongs to its owner: if it were pinned, the threads that it starts
 /// would be, too.
 #[test]
-fn cores_keep_to_one_processor_each_unless_they_are_not_to() {
+fn cores_are_pinned_unless_told_otherwise() {
     let processors =
         || rustix::thread::sched_getaffinity(None).expect("a thread may ask for its own").count();
     let all = processors();

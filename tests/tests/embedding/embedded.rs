@@ -131,7 +131,7 @@ fn any_executor_and_plain_threads_use_one_engine() {
 
 /// This holds for any writes meanwhile, and however often the table grows.
 #[test]
-fn a_walk_finds_each_key_that_stays_once() {
+fn walk_finds_each_key_that_stays_once() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
@@ -160,7 +160,7 @@ fn a_walk_finds_each_key_that_stays_once() {
 }
 
 #[test]
-fn an_engine_says_how_it_is() {
+fn engine_says_how_it_is() {
     let engine = memory().cores(1).open().unwrap();
     let store = engine.handle();
     assert_eq!(store.blocking().wait_ready(), Ok(()));
@@ -183,7 +183,7 @@ fn an_engine_says_how_it_is() {
 }
 
 #[test]
-fn far_more_calls_than_a_mailbox_holds_all_complete() {
+fn far_more_calls_than_mailbox_holds_all_complete() {
     let engine = memory().cores(1).open().unwrap();
     let store = engine.handle();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
@@ -205,7 +205,7 @@ fn far_more_calls_than_a_mailbox_holds_all_complete() {
 }
 
 #[test]
-fn a_call_that_is_given_up_harms_nobody() {
+fn call_that_is_given_up_harms_nobody() {
     let engine = open();
     let store = engine.handle();
     for number in 0..2_000 {
@@ -219,8 +219,9 @@ fn a_call_that_is_given_up_harms_nobody() {
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
+/// A call takes no longer than it may and a read has changed nothing.
 #[test]
-fn a_call_takes_no_longer_than_it_may_and_a_read_has_changed_nothing() {
+fn call_keeps_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
     let store = engine.handle().blocking();
     let hurried = store.within(Duration::from_millis(20));
@@ -245,8 +246,9 @@ fn a_call_takes_no_longer_than_it_may_and_a_read_has_changed_nothing() {
     assert_eq!(store.get("key"), Ok(Some(b"second".to_vec())));
 }
 
+/// Every call after the end fails with an error that says so.
 #[test]
-fn every_call_after_the_end_fails_with_an_error_that_says_so() {
+fn calls_after_shutdown_fail_clearly() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
@@ -263,7 +265,7 @@ fn every_call_after_the_end_fails_with_an_error_that_says_so() {
 
 /// Calls that are not finished when the engine is shut down all return.
 #[test]
-fn no_call_is_left_waiting_when_the_engine_ends() {
+fn no_call_is_left_waiting_when_engine_ends() {
     for _ in 0..20 {
         let engine = memory().cores(1).open().unwrap();
         let callers: Vec<_> = (0..6)
@@ -287,7 +289,7 @@ fn no_call_is_left_waiting_when_the_engine_ends() {
 }
 
 #[test]
-fn two_engines_in_one_process_know_nothing_of_each_other() {
+fn two_engines_in_one_process_are_independent() {
     let (one, other) = (open(), memory().cores(1).open().unwrap());
     let (first, second) = (one.handle().blocking(), other.handle().blocking());
     first.set("key", "first").unwrap();
@@ -306,7 +308,7 @@ fn two_engines_in_one_process_know_nothing_of_each_other() {
 }
 
 #[test]
-fn values_expire_on_time_and_are_collected_without_being_touched() {
+fn values_expire_and_are_collected_untouched() {
     let engine = open();
     let store = engine.handle().blocking();
     let expiry = Expiry::After(Duration::from_millis(100));
@@ -323,7 +325,7 @@ fn values_expire_on_time_and_are_collected_without_being_touched() {
 }
 
 #[test]
-fn a_full_store_refuses_or_evicts_as_it_was_told() {
+fn full_store_refuses_or_evicts_as_configured() {
     let full = |eviction| memory().cores(1).max_memory(1 << 20, eviction).open().unwrap();
     let value = vec![b'x'; 1_000];
     let engine = full(Eviction::Refuse);
@@ -346,8 +348,9 @@ fn a_full_store_refuses_or_evicts_as_it_was_told() {
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
+/// An engine that cannot open says why and leaves nothing behind.
 #[test]
-fn an_engine_that_cannot_open_says_why_and_leaves_nothing_behind() {
+fn failed_open_explains_and_leaves_nothing() {
     let error = Engine::builder().storage("tape").open().unwrap_err();
     assert!(error.to_string().contains("tape"), "{error}");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -363,8 +366,9 @@ fn an_engine_that_cannot_open_says_why_and_leaves_nothing_behind() {
     });
 }
 
+/// A cache forgets what does not fit and needs a bound.
 #[test]
-fn a_cache_forgets_what_does_not_fit_and_needs_a_bound() {
+fn cache_evicts_and_needs_a_bound() {
     let error = Engine::builder().storage("cache").open().unwrap_err();
     assert!(matches!(error, OpenError::Option { option: "max_memory", .. }), "{error}");
     // The answer to a write beyond the bound is no option of a cache.

@@ -25,8 +25,9 @@ fn length(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
     shard.get(key.as_bytes()).map(|value| value.map(<[u8]>::len))
 }
 
+/// Clients other threads and the core's own use the same keys.
 #[test]
-fn clients_other_threads_and_the_core_s_own_use_the_same_keys() {
+fn local_core_shares_keys_with_other_threads() {
     for shape in SHAPES {
         let mut core = builder(shape).open_local().unwrap();
         let address = core.engine().listen_address().unwrap();
@@ -55,8 +56,9 @@ fn clients_other_threads_and_the_core_s_own_use_the_same_keys() {
     }
 }
 
+/// What it has written is there when the store is opened again.
 #[test]
-fn what_it_has_written_is_there_when_the_store_is_opened_again() {
+fn local_cores_writes_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let open = || {
         let builder = builder(SHAPES[1]).storage("file").data(directory.path());
@@ -88,8 +90,9 @@ fn what_it_has_written_is_there_when_the_store_is_opened_again() {
     engine.shutdown().unwrap();
 }
 
+/// Tasks of the service run on it too while it has turns.
 #[test]
-fn tasks_of_the_service_run_on_it_too_while_it_has_turns() {
+fn local_core_runs_the_services_tasks() {
     let mut core = builder(SHAPES[0])
         .service(|local| async move {
             for _ in 0..10 {
@@ -110,7 +113,7 @@ fn tasks_of_the_service_run_on_it_too_while_it_has_turns() {
 }
 
 #[test]
-fn one_that_panics_says_so_and_the_others_go_on() {
+fn local_cores_panic_spares_the_others() {
     let mut core = builder(SHAPES[1]).open_local().unwrap();
     let (store, key) = (core.engine().handle(), own_key(&core));
     let work = |_: &mut Shard| -> () { panic!("this core is to end: the test wants it") };
@@ -134,8 +137,9 @@ fn one_that_panics_says_so_and_the_others_go_on() {
     assert!(core.shutdown().is_err());
 }
 
+/// A thread can be a core again after one that could not start.
 #[test]
-fn a_thread_can_be_a_core_again_after_one_that_could_not_start() {
+fn thread_can_retry_after_a_failed_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let admin = taken.local_addr().unwrap().to_string();
     for option in ["listen", "admin"] {

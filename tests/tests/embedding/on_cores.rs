@@ -12,8 +12,9 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
+/// A task sees what clients write and they see what it writes.
 #[test]
-fn a_task_sees_what_clients_write_and_they_see_what_it_writes() {
+fn tasks_and_clients_see_each_others_writes() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
@@ -41,8 +42,9 @@ fn a_task_sees_what_clients_write_and_they_see_what_it_writes() {
     }
 }
 
+/// Clients are served while tasks wait and a key of another core is refused at once.
 #[test]
-fn clients_are_served_while_tasks_wait_and_a_key_of_another_core_is_refused_at_once() {
+fn waiting_task_neither_blocks_nor_crosses_cores() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let (here, there) = (keys[0].clone(), keys[1].clone());
@@ -64,8 +66,9 @@ fn clients_are_served_while_tasks_wait_and_a_key_of_another_core_is_refused_at_o
     node.stop();
 }
 
+/// A task that panics ends alone and one whose handle is dropped goes on.
 #[test]
-fn a_task_that_panics_ends_alone_and_one_whose_handle_is_dropped_goes_on() {
+fn task_panics_alone_and_survives_dropped_handle() {
     let node = Node::on_one_core();
     let store = node.engine.handle();
     let task = store.spawn_on("key", |_| async { panic!("on purpose") });
@@ -79,7 +82,7 @@ fn a_task_that_panics_ends_alone_and_one_whose_handle_is_dropped_goes_on() {
 
 /// The core would wait for itself.
 #[test]
-fn a_call_that_blocks_is_refused_on_a_core() {
+fn call_that_blocks_is_refused_on_a_core() {
     let node = Node::on_one_core();
     let (store, blocking) = (node.engine.handle(), node.engine.handle().blocking());
     let other = blocking.clone();
@@ -89,8 +92,9 @@ fn a_call_that_blocks_is_refused_on_a_core() {
     node.stop();
 }
 
+/// What a task has written is on disk when it is told so.
 #[test]
-fn what_a_task_has_written_is_on_disk_when_it_is_told_so() {
+fn tasks_writes_are_durable_when_reported() {
     let directory = tempfile::tempdir().unwrap();
     let open = || {
         let builder = builder(SHAPES[1]).storage("file").data(directory.path());
@@ -123,7 +127,7 @@ fn what_a_task_has_written_is_on_disk_when_it_is_told_so() {
 }
 
 #[test]
-fn a_service_runs_on_each_core_until_the_engine_stops() {
+fn service_runs_on_each_core_until_engine_stops() {
     let directory = tempfile::tempdir().unwrap();
     let ended = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&ended);
@@ -154,7 +158,7 @@ fn a_service_runs_on_each_core_until_the_engine_stops() {
 
 /// This includes operations that it had not finished.
 #[test]
-fn a_task_that_panics_while_it_uses_a_shard_leaves_that_as_it_was() {
+fn panicking_task_leaves_the_shard_unchanged() {
     let node = Node::on_one_core();
     let store = node.engine.handle();
     let task = store.spawn_on("key", |local| async move {

@@ -9,7 +9,7 @@ fn key(number: u32) -> Vec<u8> {
 /// With a storage that keeps the order of keys a walk over all shards is in this order, whatever is written meanwhile;
 /// with others it finds the same keys.
 #[test]
-fn a_range_has_the_same_keys_on_every_storage() {
+fn range_has_the_same_keys_on_every_storage() {
     for storage in ["lsm", "memory"] {
         let directory = tempfile::tempdir().unwrap();
         let builder = Engine::builder().storage(storage).data(directory.path());

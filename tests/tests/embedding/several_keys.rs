@@ -46,8 +46,9 @@ fn total(shard: &mut Shard) -> Result<i64, Error> {
     (0..ACCOUNT_COUNT).map(|account| add(shard, account, 0)).sum()
 }
 
+/// Money that is moved is neither made nor lost.
 #[test]
-fn money_that_is_moved_is_neither_made_nor_lost() {
+fn transfers_conserve_the_total() {
     const MOVE_COUNT: usize = 500;
     const WHOLE: i64 = OPENING_SUM * ACCOUNT_COUNT as i64;
     let directory = tempfile::tempdir().unwrap();
@@ -93,8 +94,9 @@ fn money_that_is_moved_is_neither_made_nor_lost() {
     engine.shutdown().unwrap();
 }
 
+/// A transaction within another is a part of it and may fail alone.
 #[test]
-fn a_transaction_within_another_is_a_part_of_it_and_may_fail_alone() {
+fn nested_transaction_may_fail_alone() {
     let engine = builder(SHAPES[0]).open().unwrap();
     let store = engine.handle().blocking();
     let inner = |shard: &mut Shard, fails: bool| {

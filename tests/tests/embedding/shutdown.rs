@@ -40,7 +40,7 @@ fn hold_up(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
 
 /// The other core ends, and the program would exit with an error.
 #[test]
-fn a_core_that_hangs_is_named_and_holds_up_a_shutdown_no_longer_than_is_said() {
+fn shutdown_names_a_hung_core_and_ends() {
     let node = Node::on_two_cores();
     if node.engine.core_count() < 2 {
         return;
@@ -68,7 +68,7 @@ fn a_core_that_hangs_is_named_and_holds_up_a_shutdown_no_longer_than_is_said() {
 
 /// RENAME across cores takes three steps; the node is told to stop after the first.
 #[test]
-fn a_command_of_several_steps_is_not_cut_in_two_by_a_shutdown() {
+fn shutdown_cuts_no_command_in_two() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;

@@ -21,7 +21,7 @@ fn refusal(mut client: Client, bytes: &[u8]) -> String {
 }
 
 #[test]
-fn what_is_no_request_gets_redis_error_and_the_end() {
+fn malformed_request_gets_an_error_and_close() {
     let node = Node::on_two_cores();
     let long = "x".repeat(70_000);
     let cases: Vec<(Vec<u8>, &str)> = vec![
@@ -113,8 +113,9 @@ fn noise_never_stops_the_node() {
     node.stop();
 }
 
+/// A key or value that is too long is refused by its header.
 #[test]
-fn a_key_or_value_that_is_too_long_is_refused_by_its_header() {
+fn oversized_argument_is_refused_by_its_header() {
     let node = Node::open(with(builder(SHAPES[1]), "max_value", "1MiB"));
     let key_error = "-ERR key of 65537 bytes is longer than the 65536 allowed\r\n";
     for header in [
@@ -146,7 +147,7 @@ fn a_key_or_value_that_is_too_long_is_refused_by_its_header() {
 }
 
 #[test]
-fn a_stranger_may_say_little_before_the_password() {
+fn stranger_may_say_little_before_the_password() {
     let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
     let mut client = node.connect();
     assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
@@ -180,7 +181,7 @@ fn a_stranger_may_say_little_before_the_password() {
 }
 
 #[test]
-fn memory_follows_what_has_arrived_not_what_was_announced() {
+fn memory_follows_arrived_not_announced_bytes() {
     let program = Program::start(&["--max-value", "512MiB"]);
     let mut first = program.connect();
     assert_eq!(first.ask("PING"), Value::Simple(b"PONG".to_vec()));

@@ -15,8 +15,9 @@ fn import(node: &Node, file: &Path) -> Ended {
     run(command(&["import", file, "--to", &node.address.to_string()]))
 }
 
+/// A file of redis is imported and what is left out is named.
 #[test]
-fn a_file_of_redis_is_imported_and_what_is_left_out_is_named() {
+fn import_names_what_it_leaves_out() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
@@ -46,7 +47,7 @@ fn a_file_of_redis_is_imported_and_what_is_left_out_is_named() {
 }
 
 #[test]
-fn what_is_dumped_is_restored_on_another_core() {
+fn dump_is_restored_on_another_core() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
@@ -78,7 +79,7 @@ fn file_of_valkey_9_is_imported() {
 }
 
 #[test]
-fn nothing_of_a_damaged_file_is_written() {
+fn damaged_file_imports_nothing() {
     let node = Node::on_one_core();
     let place = tempfile::tempdir().unwrap();
     let (path, sound) = (place.path().join("dump.rdb"), std::fs::read(VALKEY_FILE).unwrap());
@@ -125,7 +126,7 @@ fn commands_behind_a_dump_are_imported() {
 }
 
 #[test]
-fn values_that_are_too_long_are_named_and_passed_over() {
+fn oversized_values_are_named_and_skipped() {
     let node = Node::open(with(builder(SHAPES[1]), "max_value", "100KiB"));
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("dump.rdb");

@@ -130,8 +130,9 @@ fn redis_itself_answers_the_same() {
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
+/// Info tells the settings as config set has left them.
 #[test]
-fn info_tells_the_settings_as_config_set_has_left_them() {
+fn info_follows_config_set() {
     let node = start(SHAPES[1]);
     let mut client = node.connect();
     let changes = "CONFIG SET maxmemory 100mb maxmemory-policy allkeys-lfu maxclients 77";

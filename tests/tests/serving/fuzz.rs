@@ -179,7 +179,7 @@ const PIECES: [&str; 20] = [
 ];
 
 #[test]
-fn fuzz_whatever_the_admin_port_is_asked_it_goes_on() {
+fn fuzz_admin_port_keeps_serving() {
     let program = Program::start(&["--admin-auth", "true"]);
     let mut rng = Rng::with_seed(7);
     for _ in 0..400 {
@@ -195,7 +195,7 @@ fn fuzz_whatever_the_admin_port_is_asked_it_goes_on() {
 }
 
 #[test]
-fn fuzz_whatever_clients_ask_each_is_answered_and_the_node_goes_on() {
+fn fuzz_each_client_request_is_answered() {
     let times: u64 = std::env::var("FUZZ").map_or(1, |times| times.parse().expect("a number"));
     let first = if times == 1 { 0 } else { fastrand::u64(..) };
     for round in first..first.saturating_add(8 * times) {

@@ -50,7 +50,7 @@ fn ask_all(client: &mut Client) {
 }
 
 #[test]
-fn many_keys_are_answered_with_each_bound_at_its_lowest() {
+fn many_keys_are_answered_at_lowest_bounds() {
     let bounds = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
     for shape in SHAPES {
         for (name, lowest) in bounds {

@@ -30,7 +30,7 @@ fn shown(value: &Value) -> String {
 }
 
 #[test]
-fn each_request_is_counted_once_wherever_its_keys_are() {
+fn requests_are_counted_once_across_cores() {
     for shape in SHAPES {
         let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
         let mut client = node.connect();
@@ -66,8 +66,9 @@ fn each_request_is_counted_once_wherever_its_keys_are() {
     }
 }
 
+/// Whoever waits for a core that is held up is in the slow log.
 #[test]
-fn whoever_waits_for_a_core_that_is_held_up_is_in_the_slow_log() {
+fn slow_log_shows_waits_for_stalled_core() {
     let node = Node::on_two_cores();
     if node.engine.core_count() < 2 {
         return;
@@ -171,8 +172,9 @@ fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serd
     serde_json::from_str(&data.expect("an event")).expect("it is JSON")
 }
 
+/// The status page is whole by itself and is told what happens.
 #[test]
-fn the_status_page_is_whole_by_itself_and_is_told_what_happens() {
+fn status_page_is_self_contained_and_live() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let admin = node.engine.admin_address().unwrap();
     let (status, text) = page(admin, "/");

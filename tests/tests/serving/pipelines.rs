@@ -43,7 +43,7 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
 }
 
 #[test]
-fn random_pipelines_are_answered_in_order_as_one_store_would() {
+fn random_pipelines_behave_like_one_store() {
     for (index, shape) in SHAPES.into_iter().enumerate() {
         let seed = seed(0x9176_0001 + index as u64);
         gridkv_tests::process::say(&format!("{shape:?}: SEED={seed:#x}"));
@@ -58,7 +58,7 @@ fn random_pipelines_are_answered_in_order_as_one_store_would() {
 }
 
 #[test]
-fn a_request_may_be_cut_anywhere() {
+fn request_may_be_cut_anywhere() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let requests: Vec<Vec<u8>> = vec![
@@ -103,8 +103,9 @@ fn a_request_may_be_cut_anywhere() {
     node.stop();
 }
 
+/// A client that has finished sending gets all replies and then the end.
 #[test]
-fn a_client_that_has_finished_sending_gets_all_replies_and_then_the_end() {
+fn half_closed_client_gets_all_replies() {
     let node = Node::open(with(builder(SHAPES[1]), "debug_commands", "true"));
     let many: Vec<String> = (0..3_000).map(|number| format!("key:{number}")).collect();
     let all = |name: &str| -> Vec<u8> {
@@ -172,7 +173,7 @@ fn replies_turned_off_stay_off_across_cores() {
 }
 
 #[test]
-fn the_third_protocol_may_begin_in_the_middle_of_a_pipeline() {
+fn third_protocol_may_begin_in_middle_of_pipeline() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let mut client = node.connect();
@@ -188,7 +189,7 @@ fn the_third_protocol_may_begin_in_the_middle_of_a_pipeline() {
 }
 
 #[test]
-fn a_whole_walk_returns_each_key_once_whatever_the_step() {
+fn whole_walk_returns_each_key_once_whatever_step() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
@@ -236,8 +237,9 @@ fn walk(client: &mut Client, options: &str) -> Vec<Vec<u8>> {
     }
 }
 
+/// Values of all bytes and sizes come back as they were.
 #[test]
-fn values_of_all_bytes_and_sizes_come_back_as_they_were() {
+fn values_of_any_size_round_trip() {
     let seed = seed(0x5151);
     let mut rng = Rng::with_seed(seed);
     let node = Node::on_two_cores();

@@ -27,7 +27,7 @@ fn config_file(text: &str) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn a_node_is_asked_without_redis_cli() {
+fn node_is_asked_without_redis_cli() {
     let program = Program::start(&[]);
     let to = program.address.to_string();
     let ask = |words: &[&str]| run(command(&[&["cli", "--to", &to][..], words].concat()));
@@ -39,7 +39,7 @@ fn a_node_is_asked_without_redis_cli() {
 }
 
 #[test]
-fn flags_win_over_variables_and_these_over_the_file() {
+fn flags_win_over_variables_and_these_over_file() {
     let file = config_file("max_clients = 1\nslowlog_len = 1\nclient_timeout = \"1s\"\n");
     let mut config = command(&["config", "--config", file.path().to_str().unwrap()]);
     config.args(["--max-clients", "3"]);
@@ -60,7 +60,7 @@ fn flags_win_over_variables_and_these_over_the_file() {
 }
 
 #[test]
-fn what_is_not_understood_is_named_with_what_is_allowed() {
+fn bad_argument_lists_the_allowed_ones() {
     let file = config_file("lisen = \"127.0.0.1:0\"\n");
     let path = file.path().to_str().unwrap();
     let said = refusal(&run(command(&["--config", path])));
@@ -91,7 +91,7 @@ fn what_is_not_understood_is_named_with_what_is_allowed() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_named_with_the_remedy() {
+fn port_that_is_taken_is_named_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let said = refusal(&run(command(&["--listen", &address, "--admin", "off"])));
@@ -136,7 +136,7 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
 }
 
 #[test]
-fn a_second_signal_ends_the_program_at_once() {
+fn second_signal_ends_the_program_at_once() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     // Prolongs the drain to its limit of five seconds.
@@ -163,7 +163,7 @@ fn shutdown_and_interrupt_end_the_program_in_order() {
 }
 
 #[test]
-fn a_core_that_panics_ends_the_program_with_a_failure() {
+fn core_that_panics_ends_program_with_failure() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     client.send(&["DEBUG", "PANIC"]);
@@ -177,7 +177,7 @@ fn a_core_that_panics_ends_the_program_with_a_failure() {
 }
 
 #[test]
-fn the_admin_port_tells_health_readiness_and_figures() {
+fn admin_port_tells_health_readiness_and_figures() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
     assert_eq!(client.ask("SET key value"), ok());
@@ -211,8 +211,9 @@ fn the_admin_port_tells_health_readiness_and_figures() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
+/// A reader of metrics that does not read holds up neither others nor the end.
 #[test]
-fn a_reader_of_metrics_that_does_not_read_holds_up_neither_others_nor_the_end() {
+fn stalled_metrics_reader_delays_nothing() {
     let mut program = Program::start(&[]);
     let mut stuck = std::net::TcpStream::connect(program.admin).unwrap();
     stuck.set_write_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
@@ -227,7 +228,7 @@ fn a_reader_of_metrics_that_does_not_read_holds_up_neither_others_nor_the_end() 
 }
 
 #[test]
-fn every_line_of_a_json_log_is_an_object() {
+fn every_line_of_json_log_is_object() {
     let mut program = Program::start(&["--log", "debug", "--storage", "memory"]);
     program.connect().send_raw(b"*x\r\n");
     assert_eq!(program.terminate().code(), Some(0));
@@ -260,8 +261,9 @@ impl Drop for Killed {
     }
 }
 
+/// A log that nobody reads holds up no core and no end.
 #[test]
-fn a_log_that_nobody_reads_holds_up_no_core_and_no_end() {
+fn unread_log_blocks_neither_cores_nor_shutdown() {
     let (_reader, writer) = unread_pipe();
     let address = free_address(Ipv4Addr::LOCALHOST.into()).unwrap();
     let listen = address.to_string();
@@ -296,8 +298,9 @@ fn a_log_that_nobody_reads_holds_up_no_core_and_no_end() {
     assert_eq!(ended.unwrap().code(), Some(0));
 }
 
+/// Too little of what the kernel grants is said in one line or makes do.
 #[test]
-fn too_little_of_what_the_kernel_grants_is_said_in_one_line_or_makes_do() {
+fn low_kernel_limits_are_reported_or_tolerated() {
     if std::process::Command::new("prlimit").arg("--version").output().is_err() {
         gridkv_tests::process::say("SKIPPED: prlimit is not installed");
         return;
@@ -329,8 +332,9 @@ fn too_little_of_what_the_kernel_grants_is_said_in_one_line_or_makes_do() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
+/// What clients have set is there after a restart once it was written.
 #[test]
-fn what_clients_have_set_is_there_after_a_restart_once_it_was_written() {
+fn rewritten_settings_survive_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("gridkv.toml");
     std::fs::write(&file, "# ours\nslowlog_len = 7\n").unwrap();
@@ -382,7 +386,7 @@ fn sighup_has_the_configuration_read_again() {
 
 /// Tested like systemd supervises a service of `Type=notify` (`sd_notify(3)`).
 #[test]
-fn who_supervises_the_program_is_told_how_it_is() {
+fn supervisor_is_notified_of_the_state() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();

@@ -9,7 +9,7 @@ fn connect(node: &Node, options: &str) -> Connection {
 }
 
 #[test]
-fn the_rust_client_reads_and_writes() {
+fn rust_client_reads_and_writes() {
     let node = Node::on_two_cores();
     let mut client = connect(&node, "");
     let _: () = client.set("key", "value").unwrap();
@@ -38,7 +38,7 @@ fn the_rust_client_reads_and_writes() {
 }
 
 #[test]
-fn pipelines_of_the_rust_client_are_answered_in_order() {
+fn pipelines_of_rust_client_are_answered_in_order() {
     let node = Node::start(SHAPES[2]);
     let mut client = connect(&node, "");
     let mut pipe = redis::pipe();
@@ -51,7 +51,7 @@ fn pipelines_of_the_rust_client_are_answered_in_order() {
 }
 
 #[test]
-fn the_rust_client_authenticates_and_speaks_the_third_protocol() {
+fn rust_client_authenticates_and_speaks_the_third_protocol() {
     let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
     let address = format!("redis://:secret@{}/?protocol=resp3", node.address);
     let mut client = redis::Client::open(address).unwrap().get_connection().unwrap();

@@ -55,7 +55,7 @@ fn assert_slots(client: &mut Client, slots: &Slots) {
 }
 
 #[test]
-fn a_key_has_the_slot_that_redis_cluster_gives_it() {
+fn key_has_slot_that_redis_cluster_gives_it() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for (key, slot) in [("foo", 12_182), ("somekey", 11_058), ("foo{hash_tag}", 2_515), ("", 0)] {
@@ -74,8 +74,9 @@ fn a_key_has_the_slot_that_redis_cluster_gives_it() {
     node.stop();
 }
 
+/// Slots hold the keys that are live on nodes of any shape.
 #[test]
-fn slots_hold_the_keys_that_are_live_on_nodes_of_any_shape() {
+fn slots_list_live_keys_in_any_layout() {
     for shape in SHAPES {
         let place = tempfile::tempdir().unwrap();
         let in_memory = Node::start(shape);
@@ -111,8 +112,9 @@ fn slots_hold_the_keys_that_are_live_on_nodes_of_any_shape() {
     }
 }
 
+/// A slot of many keys is counted in steps and shown as far as asked for.
 #[test]
-fn a_slot_of_many_keys_is_counted_in_steps_and_shown_as_far_as_asked_for() {
+fn large_slot_is_counted_in_steps() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let store = node.engine.handle().blocking();
@@ -133,8 +135,9 @@ fn a_slot_of_many_keys_is_counted_in_steps_and_shown_as_far_as_asked_for() {
     }
 }
 
+/// What is no slot or no number is refused in the words of redis.
 #[test]
-fn what_is_no_slot_or_no_number_is_refused_in_the_words_of_redis() {
+fn invalid_slot_gets_the_error_of_redis() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     let not_an_integer = "ERR value is not an integer or out of range";
@@ -161,7 +164,7 @@ fn what_is_no_slot_or_no_number_is_refused_in_the_words_of_redis() {
 }
 
 #[test]
-fn a_node_of_a_cluster_counts_its_own_copies() {
+fn node_of_a_cluster_counts_its_own_copies() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
     for number in 0..50 {

@@ -20,8 +20,9 @@ fn info(client: &mut Client, name: &str) -> u64 {
     line.and_then(|value| value.parse().ok()).expect("a figure of that name")
 }
 
+/// A client that asks for gigabytes and reads nothing costs little.
 #[test]
-fn a_client_that_asks_for_gigabytes_and_reads_nothing_costs_little() {
+fn unread_gigabytes_cost_little_memory() {
     let program = Program::start(&["--output-limit", "64MiB"]);
     let mut other = program.connect();
     let value = "v".repeat(4 << 20);
@@ -61,7 +62,7 @@ fn a_client_that_asks_for_gigabytes_and_reads_nothing_costs_little() {
 }
 
 #[test]
-fn a_single_reply_beyond_the_output_limit_ends_the_connection() {
+fn single_reply_beyond_output_limit_ends_connection() {
     let node = Node::open(with(builder(SHAPES[1]), "output_limit", "1MiB"));
     let mut other = node.connect();
     for number in 0..3_000 {
@@ -76,7 +77,7 @@ fn a_single_reply_beyond_the_output_limit_ends_the_connection() {
 }
 
 #[test]
-fn a_slow_reader_gets_everything_in_the_end() {
+fn slow_reader_gets_everything_in_the_end() {
     let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "1s"));
     let mut client = node.connect();
     let value = "v".repeat(8 << 20);
@@ -102,8 +103,9 @@ fn a_slow_reader_gets_everything_in_the_end() {
     node.stop();
 }
 
+/// A client that stops reading is cut off after the output timeout.
 #[test]
-fn a_client_that_stops_reading_is_cut_off_after_the_output_timeout() {
+fn output_timeout_cuts_off_a_stalled_client() {
     let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "300ms"));
     let mut client = node.connect();
     let value = "v".repeat(16 << 20);
@@ -118,8 +120,9 @@ fn a_client_that_stops_reading_is_cut_off_after_the_output_timeout() {
     node.stop();
 }
 
+/// A silent client is cut off after the client timeout and a busy one is not.
 #[test]
-fn a_silent_client_is_cut_off_after_the_client_timeout_and_a_busy_one_is_not() {
+fn client_timeout_cuts_off_only_silent_clients() {
     let node = Node::open(with(builder(SHAPES[1]), "client_timeout", "1s"));
     let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     let mut half = node.connect();
@@ -162,7 +165,7 @@ fn one_client_too_many_is_told_so() {
 }
 
 #[test]
-fn a_client_that_waits_holds_up_nobody() {
+fn client_that_waits_holds_up_nobody() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let sleepers = |seconds: &str| -> Vec<Client> {
         let sleeper = |_| {
@@ -188,7 +191,7 @@ fn a_client_that_waits_holds_up_nobody() {
 }
 
 #[test]
-fn idle_clients_cost_little_memory_and_no_processor_time() {
+fn idle_clients_cost_almost_nothing() {
     let program = Program::start(&[]);
     let mut first = program.connect();
     assert_eq!(first.ask("PING"), pong());

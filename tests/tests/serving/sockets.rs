@@ -14,8 +14,9 @@ fn listen_at(paths: &[&Path]) -> String {
     format!("127.0.0.1:0{}", paths.collect::<String>())
 }
 
+/// Clients of a socket are served like others and its file goes with the node.
 #[test]
-fn clients_of_a_socket_are_served_like_others_and_its_file_goes_with_the_node() {
+fn unix_socket_serves_and_is_removed_afterwards() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = ["a.sock", "b.sock"].map(|name| directory.path().join(name));
     for shape in SHAPES {
@@ -38,8 +39,9 @@ fn clients_of_a_socket_are_served_like_others_and_its_file_goes_with_the_node() 
     }
 }
 
+/// A socket that was left over is replaced and nothing else.
 #[test]
-fn a_socket_that_was_left_over_is_replaced_and_nothing_else() {
+fn only_a_stale_socket_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let open = || with(builder(SHAPES[0]), "listen", &listen_at(&[&path]));

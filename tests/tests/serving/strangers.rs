@@ -65,7 +65,7 @@ fn web_pages_of_other_sites_give_no_orders() {
 }
 
 #[test]
-fn admin_port_of_an_open_node_answers_its_machine_only() {
+fn open_admin_port_answers_local_clients_only() {
     let Some(ip) = own_address() else {
         return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
     };
@@ -84,7 +84,7 @@ fn admin_port_of_an_open_node_answers_its_machine_only() {
 
 /// One byte now and then keeps no connection to the admin port.
 #[test]
-fn slow_request_to_the_admin_port_is_cut_off() {
+fn slow_request_to_admin_port_is_cut_off() {
     let program = Program::start(&[]);
     let mut slow = TcpStream::connect(program.admin).unwrap();
     slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();

@@ -24,7 +24,7 @@ fn heard(client: &mut Client) -> Vec<String> {
 }
 
 #[test]
-fn subscribers_hear_what_happens_to_keys_on_all_cores() {
+fn subscribers_hear_changes_on_all_cores() {
     for shape in SHAPES {
         let node = node(shape);
         let (mut of_keys, mut of_events) = (node.connect(), node.connect());
@@ -54,8 +54,9 @@ fn subscribers_hear_what_happens_to_keys_on_all_cores() {
     }
 }
 
+/// Who only listens is told so until it does no more.
 #[test]
-fn who_only_listens_is_told_so_until_it_does_no_more() {
+fn subscriber_is_restricted_until_it_unsubscribes() {
     let node = node(SHAPES[1]);
     let mut client = node.connect();
     client.ask("SUBSCRIBE __keyevent@0__:set");
@@ -75,7 +76,7 @@ fn who_only_listens_is_told_so_until_it_does_no_more() {
 }
 
 #[test]
-fn where_nothing_can_be_heard_nobody_waits_for_it() {
+fn subscribing_without_a_source_is_refused() {
     let silent = Node::start(SHAPES[0]);
     let refusal = silent.connect().ask_error("SUBSCRIBE __keyevent@0__:set");
     assert!(refusal.contains("change_log"), "{refusal}");
@@ -99,7 +100,7 @@ fn where_nothing_can_be_heard_nobody_waits_for_it() {
 }
 
 #[test]
-fn a_user_hears_of_the_keys_that_it_may_read() {
+fn user_hears_of_keys_that_it_may_read() {
     let node = node(SHAPES[1]);
     let (mut client, mut app) = (node.connect(), node.connect());
     assert_eq!(client.ask("ACL SETUSER app on >word ~app:* +@all"), ok());
@@ -116,7 +117,7 @@ fn a_user_hears_of_the_keys_that_it_may_read() {
 
 /// Both would cost the node too much.
 #[test]
-fn who_misses_changes_or_does_not_read_them_is_cut_off() {
+fn lagging_subscriber_is_cut_off() {
     let node = Node::open(with(builder(SHAPES[0]).change_log(64 << 10), "output_limit", "1MiB"));
     let mut client = node.connect();
     let (mut late, mut slow) = (node.connect(), node.connect());

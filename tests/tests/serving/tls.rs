@@ -104,7 +104,7 @@ fn ask(stream: &mut Stream, words: &[&str], reply: &str) {
 }
 
 #[test]
-fn replies_of_any_length_come_in_order_on_any_core() {
+fn tls_replies_of_any_length_keep_order() {
     let office = Office::open();
     office.sign("node");
     let node = office.node(1, "off");
@@ -135,7 +135,7 @@ fn replies_of_any_length_come_in_order_on_any_core() {
 }
 
 #[test]
-fn who_does_not_speak_it_is_not_served() {
+fn plain_client_is_refused_on_tls_port() {
     let office = Office::open();
     office.sign("node");
     let node = office.node(0, "off");
@@ -176,7 +176,7 @@ fn clients_show_certificates_where_they_must() {
 }
 
 #[test]
-fn a_new_certificate_is_shown_to_new_clients() {
+fn new_certificate_is_shown_to_new_clients() {
     let office = Office::open();
     office.sign("node");
     let node = office.node(0, "off");
@@ -217,7 +217,7 @@ fn whom_a_certificate_names_needs_no_password() {
 }
 
 #[test]
-fn the_end_of_the_certificate_is_told_before_it_comes() {
+fn end_of_certificate_is_told_before_it_comes() {
     let office = Office::open();
     office.sign("node");
     let node = office.node(0, "off");
@@ -227,8 +227,9 @@ fn the_end_of_the_certificate_is_told_before_it_comes() {
     node.stop();
 }
 
+/// Operators are served through tls where the admin port speaks it.
 #[test]
-fn operators_are_served_through_tls_where_the_admin_port_speaks_it() {
+fn admin_port_serves_over_tls() {
     let office = Office::open();
     office.sign("node");
     let file = |name: &str| office.file(name).display().to_string();

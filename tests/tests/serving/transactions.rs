@@ -61,7 +61,7 @@ fn move_money(node: &Node) {
 }
 
 #[test]
-fn nobody_sees_a_part_of_a_block() {
+fn transaction_is_isolated() {
     for shape in SHAPES {
         let node = Node::start(shape);
         move_money(&node);
@@ -69,8 +69,9 @@ fn nobody_sees_a_part_of_a_block() {
     }
 }
 
+/// Nobody sees a part of a block that waits for the disk.
 #[test]
-fn nobody_sees_a_part_of_a_block_that_waits_for_the_disk() {
+fn transaction_waiting_for_disk_is_isolated() {
     let place = tempfile::tempdir().unwrap();
     let node = Node::open(with(on_disk(SHAPES[1], &place.path().join("data")), "cache", "1MiB"));
     let mut client = node.connect();
@@ -116,7 +117,7 @@ fn increments_by_watching_add_up() {
 }
 
 #[test]
-fn a_key_that_is_renamed_over_cores_is_there_once() {
+fn key_renamed_across_cores_exists_once() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let mut client = node.connect();
@@ -142,7 +143,7 @@ fn a_key_that_is_renamed_over_cores_is_there_once() {
 
 /// The queued requests of a client are bounded, and dropped when it disconnects.
 #[test]
-fn blocks_that_are_never_run_cost_a_bounded_amount() {
+fn blocks_that_are_never_run_cost_bounded_amount() {
     let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), ok());
@@ -175,7 +176,7 @@ fn blocks_that_are_never_run_cost_a_bounded_amount() {
 
 /// Any script ends soon, and leaves nothing behind if it fails.
 #[test]
-fn a_script_that_does_not_end_is_given_up_without_a_trace() {
+fn endless_script_is_aborted_without_effect() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     let keys = node.key_of_each_shard();
@@ -267,7 +268,7 @@ fn queued_blocks_of_tenants_have_shares() {
 
 /// Each block adds one to both keys, which a flush removes together. So both are always equal.
 #[test]
-fn flush_comes_before_or_after_a_block_on_all_cores() {
+fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;
     for shape in SHAPES {
         let node = Node::start(shape);

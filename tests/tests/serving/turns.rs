@@ -16,8 +16,9 @@ fn longest(node: &Node, cause: &str) -> f64 {
     value.and_then(|value| value.parse().ok()).expect("a figure of that name")
 }
 
+/// A long turn is shown with its cause to all who look.
 #[test]
-fn a_long_turn_is_shown_with_its_cause_to_all_who_look() {
+fn long_turn_is_shown_with_its_cause() {
     for shape in SHAPES {
         let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
         let store = node.engine.handle().blocking();
@@ -47,7 +48,7 @@ fn steps_of_commands_that_take_several_are_timed() {
 }
 
 #[test]
-fn the_time_that_requests_wait_is_shown_with_the_reason() {
+fn time_that_requests_wait_is_shown_with_reason() {
     let data = tempfile::tempdir().unwrap();
     let builder = with(builder(SHAPES[1]), "storage", "file");
     let builder = with(builder, "data", &data.path().display().to_string());

@@ -6,8 +6,9 @@ use gridkv_tests::client::{End, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
 
+/// Users of a file are there and can be changed and kept.
 #[test]
-fn users_of_a_file_are_there_and_can_be_changed_and_kept() {
+fn acl_file_is_loaded_changed_and_saved() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("users.acl");
     std::fs::write(&file, "# who\nuser default off\nuser ops on >secret ~* &* +@all\n").unwrap();
@@ -37,7 +38,7 @@ fn users_of_a_file_are_there_and_can_be_changed_and_kept() {
 }
 
 #[test]
-fn a_file_that_is_wrong_is_refused_with_its_line() {
+fn invalid_acl_file_names_its_line() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("users.acl");
     std::fs::write(&file, "user a on\nuser b +nosuch\n").unwrap();
@@ -55,7 +56,7 @@ pub(crate) fn own_address() -> Option<std::net::IpAddr> {
 }
 
 #[test]
-fn a_stranger_is_told_nothing_by_a_node_without_a_password() {
+fn stranger_is_told_nothing_by_node_without_password() {
     let Some(ip) = own_address() else {
         return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
     };
@@ -83,8 +84,9 @@ fn a_stranger_is_told_nothing_by_a_node_without_a_password() {
     node.stop();
 }
 
+/// The admin port serves users of the node where it asks who is there.
 #[test]
-fn the_admin_port_serves_users_of_the_node_where_it_asks_who_is_there() {
+fn admin_port_authenticates_the_nodes_users() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("users.acl");
     let users = "user default off\nuser ops on >secret ~* +@all\nuser eye on >peek +info\n";

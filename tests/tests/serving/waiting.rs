@@ -32,8 +32,9 @@ fn most(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
     most
 }
 
+/// Writes that wait for a disk stay within their bound and are all answered.
 #[test]
-fn writes_that_wait_for_a_disk_stay_within_their_bound_and_are_all_answered() {
+fn writes_waiting_for_disk_stay_bounded() {
     for shape in SHAPES {
         let control = Control::default();
         let options = with(builder(shape), "waiting_limit", "16MiB");
@@ -71,7 +72,7 @@ fn writes_that_wait_for_a_disk_stay_within_their_bound_and_are_all_answered() {
 }
 
 #[test]
-fn one_request_of_many_large_values_waits_in_pieces() {
+fn large_request_waits_in_pieces() {
     for shape in SHAPES {
         let control = Control::default();
         let node = Node::open(control.install(with(builder(shape), "waiting_limit", "4MiB")));
@@ -96,8 +97,9 @@ fn one_request_of_many_large_values_waits_in_pieces() {
     }
 }
 
+/// Replies that nobody reads stay within their bound and hold up nobody.
 #[test]
-fn replies_that_nobody_reads_stay_within_their_bound_and_hold_up_nobody() {
+fn unread_replies_are_bounded_and_delay_nobody() {
     let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "16MiB"));
     let cores = node.engine.core_count() as u64;
     let mut client = node.connect();
@@ -134,8 +136,9 @@ fn replies_that_nobody_reads_stay_within_their_bound_and_hold_up_nobody() {
     node.stop();
 }
 
+/// A scan that asks for everything gets it in replies of bounded size.
 #[test]
-fn a_scan_that_asks_for_everything_gets_it_in_replies_of_bounded_size() {
+fn scan_replies_are_bounded_in_size() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     let key = |number: usize| format!("{number}:{}", "k".repeat(1_000));
@@ -165,7 +168,7 @@ fn a_scan_that_asks_for_everything_gets_it_in_replies_of_bounded_size() {
 }
 
 #[test]
-fn a_table_too_large_for_lcs_is_refused() {
+fn table_too_large_for_lcs_is_refused() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     assert_eq!(client.call(&["MSET", "a", &"a".repeat(5_000), "b", &"b".repeat(5_000)]), ok());
@@ -176,8 +179,9 @@ fn a_table_too_large_for_lcs_is_refused() {
     node.stop();
 }
 
+/// Clients wait while they are paused and are served then.
 #[test]
-fn clients_wait_while_they_are_paused_and_are_served_then() {
+fn paused_clients_are_served_afterwards() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let (mut operator, mut reader, mut writer) =

@@ -39,7 +39,7 @@ fn write_first(client: &mut Client, keys: &[String]) {
 }
 
 #[test]
-fn whole_pipeline_may_be_written_before_replies_are_read() {
+fn pipeline_may_be_written_before_reading() {
     for shape in SHAPES {
         let place = tempfile::tempdir().unwrap();
         let socket = place.path().join("socket");
@@ -52,7 +52,7 @@ fn whole_pipeline_may_be_written_before_replies_are_read() {
 }
 
 #[test]
-fn whole_pipeline_may_be_written_first_in_a_cluster() {
+fn whole_pipeline_may_be_written_first_in_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
     write_first(&mut cluster.members[1].connect(), &keys);
@@ -93,7 +93,7 @@ fn clients_that_never_read_hold_up_no_other() {
 
 /// A client that still sends is not taken for one that has gone.
 #[test]
-fn client_that_only_sends_for_long_is_not_cut_off() {
+fn long_sending_client_is_not_cut_off() {
     let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "400ms"));
     let mut client = node.connect();
     let echo = encode(&["ECHO", &"v".repeat(100_000)]);

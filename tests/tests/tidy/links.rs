@@ -149,7 +149,7 @@ fn file_of(page: &str) -> Option<String> {
 }
 
 #[test]
-fn the_pages_of_the_chapters_lead_where_their_files_do() {
+fn pages_of_chapters_lead_where_their_files_do() {
     let guide = std::fs::read_to_string(root().join(GUIDE)).expect("a text");
     let pages = links_of(&guide).defined;
     let (mut wrong, mut used) = (Vec::new(), BTreeSet::new());

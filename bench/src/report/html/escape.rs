@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_left_for_the_parser() {
+    fn escaped_text_has_no_markup() {
         assert_eq!(escaped("<b a='1' c=\"2\">&"), "&lt;b a=&#39;1&#39; c=&quot;2&quot;&gt;&amp;");
         assert_eq!(quoted("{\"a\":\"'<\"}"), "{\"a\":\"&#39;&lt;\"}");
     }

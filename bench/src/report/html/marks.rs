@@ -131,13 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn a_label_at_the_edge_stays_inside() {
+    fn label_at_the_edge_stays_inside() {
         let placing = placed(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
         assert_eq!(placing.marks[0].left, 600.0 - 21.0 * 7.0);
     }
 
+    /// No label covers another and no line crosses an earlier one.
     #[test]
-    fn no_label_covers_another_and_no_line_crosses_an_earlier_one() {
+    fn labels_and_lines_do_not_overlap() {
         let mut rng = fastrand::Rng::with_seed(11);
         for _ in 0..200 {
             let labels: Vec<(f64, String)> = (0..rng.usize(1..9))
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_label_is_cut_between_letters() {
+    fn long_label_is_cut_between_letters() {
         let label = "\u{e9}".repeat(60);
         let placing = placed(vec![(0.0, &label)], 600.0, 7.0);
         assert_eq!(placing.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_counted_has_no_halves() {
+    fn counts_have_integer_ticks() {
         assert_eq!(labels(&range(Scale::Whole, &[1.0, 5.0]), 8), ["1", "2", "3", "4", "5"]);
         assert_eq!(labels(&range(Scale::Whole, &[1.0, 2.0]), 8), ["1", "2"]);
     }
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn decades_have_two_and_five_where_there_is_room() {
+    fn wide_decades_show_two_and_five() {
         let range = range(Scale::Log, &[0.3, 12_000.0]).rounded();
         let expected = ["0.2", "0.5", "1", "2", "5", "10", "20", "50", "100", "200", "500", "1 k"];
         assert_eq!(labels(&range, 8)[..12], expected);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_decade_has_even_ticks() {
+    fn part_of_a_decade_has_even_ticks() {
         let range = range(Scale::Log, &[110.0, 128.0]).rounded();
         assert_eq!(labels(&range, 6), ["110", "115", "120", "125", "130"]);
     }

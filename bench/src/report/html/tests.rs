@@ -52,8 +52,9 @@ fn no_text_reaches_the_parser() {
     assert!(html.contains("&lt;img src=x onerror=&#39;a()&#39;&gt;"));
 }
 
+/// The policy admits the style and the script of this page alone.
 #[test]
-fn the_policy_admits_the_style_and_the_script_of_this_page_alone() {
+fn content_policy_admits_only_this_page() {
     let html = render(&page(Vec::new()));
     let nonce = html.split("'nonce-").nth(1).and_then(|it| it.split('\'').next()).unwrap();
     assert_eq!(nonce.len(), 32);
@@ -66,7 +67,7 @@ fn the_policy_admits_the_style_and_the_script_of_this_page_alone() {
 }
 
 #[test]
-fn nothing_is_loaded_from_elsewhere() {
+fn page_loads_nothing_from_elsewhere() {
     let html = with_nonce(&page(every_section()), "n");
     let html = html.replace("http://www.w3.org/2000/svg", "");
     for way in ["http:", "https:", "//cdn", "url(", "@import", "<link", " src=\"", " style=\""] {
@@ -78,13 +79,13 @@ fn nothing_is_loaded_from_elsewhere() {
 }
 
 #[test]
-fn the_page_is_the_same_but_for_its_nonce() {
+fn page_is_the_same_but_for_its_nonce() {
     let page = page(every_section());
     assert_eq!(with_nonce(&page, "n"), with_nonce(&page, "n"));
 }
 
 #[test]
-fn a_table_has_a_cell_for_every_column() {
+fn table_has_a_cell_for_every_column() {
     let mut out = String::new();
     let header = ["", "rate", "p99"].map(str::to_owned).to_vec();
     let rows = vec![vec!["a".to_owned(), "1".to_owned()]];
@@ -190,7 +191,7 @@ fn distance(a: [f64; 3], b: [f64; 3], eye: [[f64; 3]; 3]) -> f64 {
 }
 
 #[test]
-fn colours_of_series_are_told_apart_by_any_eye() {
+fn series_colours_suit_colour_blind_readers() {
     for theme in THEMES {
         let colors = colors(theme);
         let color = |name: &str| colors.iter().find(|it| it.0 == name).unwrap().1;

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_series_stays_as_it_is() {
+    fn short_series_stays_as_it_is() {
         let points = [(0.0, 1.0), (1.0, f64::NAN), (2.0, 0.0), (f64::INFINITY, 1.0)];
         let expected = [Some((0.0, 1.0)), None, Some((2.0, 0.0)), None];
         assert_eq!(thinned(&points, Scale::Linear, Scale::Linear), expected);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_series_keeps_its_ends_and_extremes_in_order() {
+    fn thinned_series_keeps_ends_and_extremes() {
         let mut rng = fastrand::Rng::with_seed(3);
         for count in [1_001_usize, 4_999, 100_003] {
             let mut points: Vec<(f64, f64)> =
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_series_keeps_its_gaps() {
+    fn long_series_keeps_its_gaps() {
         let mut points: Vec<(f64, f64)> = (0..50_000).map(|it| (f64::from(it), 1.0)).collect();
         for point in &mut points[20_000..20_100] {
             point.1 = f64::NAN;

@@ -2,7 +2,7 @@ use super::lines::{drawable, percentiles, solid};
 use crate::report::html::Scale;
 
 #[test]
-fn latencies_are_told_in_the_unit_of_their_middle() {
+fn latencies_are_told_in_unit_of_their_middle() {
     let plot = |points| percentiles("latency", vec![solid("all", points)]);
     let short = plot(vec![(0.5, 10.0), (0.9, 20_000.0)]);
     assert_eq!((short.y.unit.as_str(), short.series[0].points[1].1), ("us", 20_000.0));

@@ -53,7 +53,7 @@ fn is_within_precision(outcome: &Outcome, truth: f64) -> bool {
 }
 
 #[test]
-fn the_knee_of_a_queue_is_found_to_within_the_precision() {
+fn knee_of_queue_is_found_to_within_precision() {
     for capacity in [3_000.0, 12_345.0, 100_000.0, 5_000_000.0] {
         let (outcome, rates) = search(1000.0, queue(capacity));
         assert_eq!(outcome.end, End::Found);
@@ -76,7 +76,7 @@ fn rates_double_and_then_their_bracket_is_halved() {
 }
 
 #[test]
-fn a_server_that_fails_at_the_start_is_asked_less() {
+fn server_that_fails_at_start_is_asked_less() {
     let (outcome, rates) = search(10_000.0, queue(3_000.0));
     assert_eq!(outcome.end, End::Found);
     assert!(is_within_precision(&outcome, true_knee(3_000.0)), "{outcome:?}");
@@ -84,7 +84,7 @@ fn a_server_that_fails_at_the_start_is_asked_less() {
 }
 
 #[test]
-fn a_server_that_fails_at_any_rate_has_no_knee() {
+fn always_failing_server_has_no_knee() {
     let (outcome, rates) = search(1000.0, |rate| Point { failed: 1, ..point(rate, 10.0) });
     assert_eq!((outcome.end, outcome.knee), (End::NonePasses, None));
     assert_eq!(outcome.reason, Some(Reason::Errors));
@@ -93,7 +93,7 @@ fn a_server_that_fails_at_any_rate_has_no_knee() {
 }
 
 #[test]
-fn a_server_faster_than_the_generator_is_said_to_be() {
+fn server_faster_than_generator_is_said_to_be() {
     let (outcome, _) = search(1000.0, |rate| {
         let is_late = rate > 50_000.0;
         let generator_limit = is_late.then(|| "sends were late".to_owned());
@@ -105,7 +105,7 @@ fn a_server_faster_than_the_generator_is_said_to_be() {
 }
 
 #[test]
-fn a_generator_at_its_limit_harms_no_point_that_passes() {
+fn saturated_generator_spoils_no_passing_point() {
     let (outcome, _) = search(1000.0, |rate| {
         let generator_limit = Some("starved".to_owned());
         let mut queue = queue(20_000.0);
@@ -115,14 +115,14 @@ fn a_generator_at_its_limit_harms_no_point_that_passes() {
 }
 
 #[test]
-fn a_server_that_never_fails_ends_the_search_too() {
+fn server_that_never_fails_ends_the_search_too() {
     let (outcome, rates) = search(1000.0, |rate| point(rate, 1.0));
     assert_eq!((outcome.end, outcome.failing), (End::NoneFails, None));
     assert!(rates.len() < 34);
 }
 
 #[test]
-fn a_rate_that_passed_by_luck_is_given_up() {
+fn rate_that_passed_by_luck_is_given_up() {
     let mut visits = 0;
     let (outcome, rates) = search(1000.0, |rate| {
         // Fails above 3000, and passes there once.
@@ -135,8 +135,9 @@ fn a_rate_that_passed_by_luck_is_given_up() {
     assert!(outcome.failing.unwrap().offered > knee);
 }
 
+/// A rate that fails once by bad luck is offered again.
 #[test]
-fn a_rate_that_fails_once_by_bad_luck_is_offered_again() {
+fn unlucky_rate_is_offered_again() {
     let mut queue = queue(50_000.0);
     let mut count = 0;
     let (outcome, _) = search(1000.0, |rate| {
@@ -149,7 +150,7 @@ fn a_rate_that_fails_once_by_bad_luck_is_offered_again() {
 }
 
 #[test]
-fn noise_moves_the_knee_by_no_more_than_its_width() {
+fn noise_moves_the_knee_within_its_width() {
     for seed in 0..200 {
         let mut rng = Rng::with_seed(seed);
         let mut queue = queue(50_000.0);
@@ -193,8 +194,9 @@ fn each_way_to_fail_has_its_reason() {
     }
 }
 
+/// A search that was interrupted has its best so far.
 #[test]
-fn a_search_that_was_interrupted_has_its_best_so_far() {
+fn interrupted_search_keeps_its_best() {
     let mut knee = Knee::new(BOUND, 1000.0, 0.05);
     knee.on_point(point(1000.0, 1.0));
     let outcome = knee.outcome();

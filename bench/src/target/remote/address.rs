@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_behind_the_servers_and_unknown_ones_are_refused() {
+    fn address_options_are_parsed_or_refused() {
         let address =
             Address::parse("resp://127.0.0.1:1,[::1]:4?wait=1&peers=127.0.0.1:2,127.0.0.1:3")
                 .unwrap();

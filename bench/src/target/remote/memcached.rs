@@ -134,8 +134,9 @@ mod tests {
         assert_eq!(kinds(input), [Value, Value, Null, Null, Value, Value, Error]);
     }
 
+    /// A reply that is not all there is waited for.
     #[test]
-    fn a_reply_that_is_not_all_there_is_waited_for() {
+    fn partial_reply_is_waited_for() {
         let input = b"VALUE k 0 5\r\nabcde\r\nEND\r\n";
         for len in 0..input.len() {
             assert_eq!(scan(&input[..len]), Ok(None), "{len}");

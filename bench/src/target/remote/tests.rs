@@ -137,7 +137,7 @@ fn replies_larger_than_the_buffer_arrive_whole() {
 }
 
 #[test]
-fn error_replies_are_counted_and_the_first_is_kept() {
+fn error_replies_are_counted_and_first_is_kept() {
     let responder = Responder::start(|number, _| match number % 10 {
         0 => Reaction::Reply(b"-OOM no room\r\n"),
         _ => OK,
@@ -151,7 +151,7 @@ fn error_replies_are_counted_and_the_first_is_kept() {
 }
 
 #[test]
-fn a_stall_delays_every_request_that_was_due_within() {
+fn stall_delays_every_request_that_was_due_within() {
     const STALL: Duration = Duration::from_millis(100);
     let responder = Responder::start(|number, _| {
         if number == 1000 {
@@ -168,8 +168,9 @@ fn a_stall_delays_every_request_that_was_due_within() {
     assert_eq!(measurement.recorder.send_delays.count(), 4000);
 }
 
+/// Requests that were due and never sent are counted with their wait.
 #[test]
-fn requests_that_were_due_and_never_sent_are_counted_with_their_wait() {
+fn unsent_requests_count_with_their_wait() {
     let responder = Responder::start(|_, _| {
         thread::sleep(Duration::from_millis(10));
         OK
@@ -184,7 +185,7 @@ fn requests_that_were_due_and_never_sent_are_counted_with_their_wait() {
 }
 
 #[test]
-fn a_connection_that_ends_is_counted_and_replaced() {
+fn connection_that_ends_is_counted_and_replaced() {
     let responder = Responder::start(|number, _| if number == 500 { Reaction::Close } else { OK });
     let measurement = responder.target("-n 2000 -c 4 -P 1 --warmup 0s").measure().unwrap();
     assert_eq!(measurement.partial, None);
@@ -193,8 +194,9 @@ fn a_connection_that_ends_is_counted_and_replaced() {
     assert_eq!(measurement.recorder.completed, 1999);
 }
 
+/// A server that dies leaves a partial result and says so.
 #[test]
-fn a_server_that_dies_leaves_a_partial_result_and_says_so() {
+fn dying_server_leaves_a_partial_result() {
     // One connection to check whether there is a server, then four to load it.
     let responder =
         Responder::accepting(5, |number, _| if number > 500 { Reaction::Close } else { OK });
@@ -206,7 +208,7 @@ fn a_server_that_dies_leaves_a_partial_result_and_says_so() {
 }
 
 #[test]
-fn a_server_that_falls_silent_is_given_up() {
+fn server_that_falls_silent_is_given_up() {
     let responder = Responder::start(|_, _| Reaction::Reply(b""));
     let options = "-n 100 -c 2 --warmup 0s --reply-timeout 50ms";
     let measurement = responder.target(options).measure().unwrap();
@@ -216,7 +218,7 @@ fn a_server_that_falls_silent_is_given_up() {
 }
 
 #[test]
-fn what_is_no_reply_is_told() {
+fn malformed_reply_is_reported() {
     for (reply, expected) in [
         (&b"hello\r\n"[..], "does not answer in its protocol: reply of unknown type"),
         (b"+OK\r\n-ERR max number of clients\r\n", "a reply to no request: ERR max number"),
@@ -229,14 +231,14 @@ fn what_is_no_reply_is_told() {
 }
 
 #[test]
-fn nobody_listening_is_a_clear_error() {
+fn refused_connection_is_a_clear_error() {
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let text = open(address, "").err().unwrap().to_string();
     assert_eq!(text, format!("cannot connect to {address}: Connection refused (os error 111)"));
 }
 
 #[test]
-fn loading_writes_all_keys_and_fails_when_one_is_refused() {
+fn loading_writes_all_keys_or_fails() {
     let sets = Arc::new(AtomicU64::new(0));
     let count = Arc::clone(&sets);
     let responder = Responder::start(move |_, name| {

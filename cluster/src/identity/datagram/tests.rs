@@ -67,7 +67,7 @@ fn first_heard(receiver: &Local, bytes: &[u8]) -> Result<Sender, DatagramError> 
 }
 
 #[test]
-fn a_datagram_tells_its_sender_and_its_payload() {
+fn datagram_tells_its_sender_and_its_payload() {
     let overheads = [32, 128, 192];
     for ((sender, receiver), overhead) in pairs().into_iter().zip(overheads) {
         for payload in [&b""[..], PAYLOAD, &[7; PAYLOAD_BYTES_MAX]] {
@@ -114,7 +114,7 @@ proptest! {
 }
 
 #[test]
-fn a_datagram_cut_or_too_long_is_dropped() {
+fn datagram_cut_or_too_long_is_dropped() {
     for (sender, receiver) in pairs() {
         let bytes = sent(&sender);
         for len in 0..bytes.len() {
@@ -127,7 +127,7 @@ fn a_datagram_cut_or_too_long_is_dropped() {
 }
 
 #[test]
-fn a_datagram_is_taken_once() {
+fn datagram_is_taken_once() {
     let [_, signed @ ..] = pairs();
     for (sender, receiver) in signed {
         let (mut sending, mut receiving) = (DatagramSeal::new(RUN), DatagramSeal::new(RUN));
@@ -145,8 +145,9 @@ fn a_datagram_is_taken_once() {
     }
 }
 
+/// A restart goes on above and a clock set back is forgiven after a silence.
 #[test]
-fn a_restart_goes_on_above_and_a_clock_set_back_is_forgiven_after_a_silence() {
+fn replay_window_survives_restarts_and_clock_resets() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
     let mut receiving = DatagramSeal::new(RUN);
     let mut before = DatagramSeal::new(RUN);
@@ -198,15 +199,16 @@ fn strangers_other_clusters_and_other_securities_are_dropped() {
 }
 
 #[test]
-fn a_copy_of_the_data_directory_is_heard() {
+fn copy_of_the_data_directory_is_heard() {
     for own in [listed(2, &[1]), local(2, Security::Off), certified(2, 999, "blue")] {
         let heard = first_heard(&own, &sent(&own));
         assert_eq!(heard, Ok(proven(&own)));
     }
 }
 
+/// A certificate must be of this cluster key and for this cluster.
 #[test]
-fn a_certificate_must_be_of_this_cluster_key_and_for_this_cluster() {
+fn certificate_must_match_cluster_and_cluster_key() {
     let receiver = certified(2, 999, "blue");
     for stranger in [certified(1, 998, "blue"), certified(1, 999, "red"), listed(1, &[2])] {
         assert_eq!(first_heard(&receiver, &sent(&stranger)), Err(DatagramError::Untrusted));
@@ -218,7 +220,7 @@ fn a_certificate_must_be_of_this_cluster_key_and_for_this_cluster() {
 }
 
 #[test]
-fn a_certificate_is_verified_once() {
+fn certificate_is_verified_once() {
     let (sender, receiver) = (certified(1, 999, "blue"), certified(2, 999, "blue"));
     let (mut sending, mut receiving) = (DatagramSeal::new(RUN), DatagramSeal::new(RUN));
     for _ in 0..3 {
@@ -231,7 +233,7 @@ fn a_certificate_is_verified_once() {
 }
 
 #[test]
-fn a_flood_is_not_verified_and_does_not_silence_the_others() {
+fn flood_is_not_verified_and_silences_nobody() {
     let receiver = listed(2, &[1, 3, 4]);
     let mut receiving = DatagramSeal::new(RUN);
     let (known, mut sending) = (listed(1, &[2]), DatagramSeal::new(RUN));
@@ -259,7 +261,7 @@ fn a_flood_is_not_verified_and_does_not_silence_the_others() {
 }
 
 #[test]
-fn there_is_a_bound_for_all_senders_together() {
+fn senders_share_one_total_bound() {
     let numbers: Vec<u16> = (10..22).collect();
     let receiver = listed(2, &numbers);
     let mut receiving = DatagramSeal::new(RUN);

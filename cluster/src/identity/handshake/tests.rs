@@ -95,7 +95,7 @@ fn refusal(initiator: &Local, responder: &Local) -> Refusal {
 }
 
 #[test]
-fn both_ends_know_each_other_and_share_keys_of_their_own() {
+fn handshake_authenticates_both_ends_and_derives_keys() {
     for (initiator, responder) in pairs() {
         let mut lens = Vec::new();
         let (second, first) = run(&initiator, &responder, |_, message| {
@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn any_byte_changed_on_the_way_ends_a_signed_handshake() {
+fn any_byte_changed_on_way_ends_signed_handshake() {
     for (initiator, responder) in &pairs()[1..] {
         let mut lens = [0; 3];
         run(initiator, responder, |number, message| lens[number] = message.len()).unwrap();
@@ -164,7 +164,7 @@ fn any_byte_changed_on_the_way_ends_a_signed_handshake() {
 }
 
 #[test]
-fn a_message_cut_or_with_more_after_it_is_refused() {
+fn truncated_or_padded_message_is_refused() {
     for (initiator, responder) in &pairs() {
         for number in 0..3 {
             let longer = run(initiator, responder, |it, message| {
@@ -184,7 +184,7 @@ fn a_message_cut_or_with_more_after_it_is_refused() {
 }
 
 #[test]
-fn a_replayed_introduction_finishes_nothing() {
+fn replayed_introduction_finishes_nothing() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let mut messages = Vec::new();
     run(&initiator, &responder, |_, message| messages.push(message.clone())).unwrap();
@@ -220,15 +220,16 @@ fn messages_sent_back_to_their_sender_are_refused() {
 }
 
 #[test]
-fn nothing_is_taken_in_after_the_end() {
+fn ended_handshake_takes_no_input() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let (mut ends, first) = start(&initiator, &responder);
     assert_eq!(ends.tell_responder(&[]).unwrap_err(), Refusal::Malformed);
     assert_eq!(ends.tell_responder(&first).unwrap_err(), Refusal::Malformed);
 }
 
+/// A node that begins to sign in the middle lets nobody in unsigned.
 #[test]
-fn a_node_that_begins_to_sign_in_the_middle_lets_nobody_in_unsigned() {
+fn signing_begun_midway_admits_nobody_unsigned() {
     let (initiator, responder) = (local(1, Security::Off), local(2, Security::Off));
     let (mut ends, first) = start(&initiator, &responder);
     let second = send(ends.tell_responder(&first).unwrap());
@@ -240,7 +241,7 @@ fn a_node_that_begins_to_sign_in_the_middle_lets_nobody_in_unsigned() {
 }
 
 #[test]
-fn strangers_are_refused_before_a_signature_is_looked_at() {
+fn strangers_are_refused_before_signature_is_looked_at() {
     let stranger = listed(3, &[1, 2]);
     let expected = Refusal::Untrusted(stranger.identity.public());
     assert_eq!(refusal(&stranger, &listed(2, &[1, 2])), expected);
@@ -251,8 +252,9 @@ fn strangers_are_refused_before_a_signature_is_looked_at() {
     assert_eq!(ends.tell_initiator(&second).unwrap_err(), expected);
 }
 
+/// A certificate must be of this cluster key and for this cluster.
 #[test]
-fn a_certificate_must_be_of_this_cluster_key_and_for_this_cluster() {
+fn certificate_must_match_cluster_and_cluster_key() {
     let responder = certified(2, 9, "blue");
     let key = identity(1).public();
     let expected = Refusal::BadCertificate(key);
@@ -262,7 +264,7 @@ fn a_certificate_must_be_of_this_cluster_key_and_for_this_cluster() {
 }
 
 #[test]
-fn a_node_with_a_certificate_can_be_on_a_list() {
+fn node_with_certificate_can_be_on_list() {
     let (initiator, responder) = (certified(1, 9, "blue"), listed(2, &[1]));
     let (mut ends, first) = start(&initiator, &responder);
     let second = send(ends.tell_responder(&first).unwrap());
@@ -272,7 +274,7 @@ fn a_node_with_a_certificate_can_be_on_a_list() {
 }
 
 #[test]
-fn another_cluster_another_shard_and_another_security_are_told_apart() {
+fn refusals_distinguish_cluster_shard_and_security() {
     let responder = listed(2, &[1]);
     let mut red = listed(1, &[2]);
     red.cluster = "red".to_owned();
@@ -292,8 +294,9 @@ fn another_cluster_another_shard_and_another_security_are_told_apart() {
     );
 }
 
+/// Two clusters of one name do not meet but a node without one may join.
 #[test]
-fn two_clusters_of_one_name_do_not_meet_but_a_node_without_one_may_join() {
+fn clusters_of_one_name_stay_apart() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let with = |cluster_id, seed| Hello { cluster_id, ..hello(seed) };
     for (theirs, own, is_fine) in
@@ -312,14 +315,14 @@ fn two_clusters_of_one_name_do_not_meet_but_a_node_without_one_may_join() {
 }
 
 #[test]
-fn a_node_that_connects_to_itself_or_its_copy_notices() {
+fn connection_to_self_or_clone_is_noticed() {
     for (initiator, _) in pairs() {
         assert_eq!(refusal(&initiator, &initiator), Refusal::Own);
     }
 }
 
 #[test]
-fn a_part_of_the_key_that_fixes_the_secret_is_refused() {
+fn part_of_key_that_fixes_secret_is_refused() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     // A trusted node that misbehaves: it signs the message that it has sent.
     let mut one = [0; 32];
@@ -339,7 +342,7 @@ fn a_part_of_the_key_that_fixes_the_secret_is_refused() {
 }
 
 #[test]
-fn who_is_refused_hears_why() {
+fn refused_peer_hears_why() {
     let stranger = listed(3, &[1, 2]);
     let responder = listed(2, &[1]);
     let (mut ends, first) = start(&stranger, &responder);

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_ahead_when_most_who_answer_say_so() {
+    fn majority_decides_that_clock_is_ahead() {
         let mut skew = Skew::default();
         assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "nobody has said anything");
         ask(&mut skew, 2, 1, 0, 1, 1_000);
@@ -203,8 +203,9 @@ mod tests {
         assert!(!skew.is_ahead(now(11_000, 1_000), DRIFT_MAX), "that was long ago");
     }
 
+    /// A clock that is set is found out by what was heard before.
     #[test]
-    fn a_clock_that_is_set_is_found_out_by_what_was_heard_before() {
+    fn clock_jump_shows_against_earlier_samples() {
         let mut skew = Skew::default();
         ask(&mut skew, 2, 1, 0, 1, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
@@ -213,8 +214,9 @@ mod tests {
         assert_eq!(skew.vouchers(now(5, 3_600_000), DRIFT_MAX), 0);
     }
 
+    /// A clock is behind for a time that has come for most others.
     #[test]
-    fn a_clock_is_behind_for_a_time_that_has_come_for_most_others() {
+    fn clock_is_behind_when_most_have_passed() {
         let mut skew = Skew::default();
         let is_behind =
             |skew: &Skew, time_ms| skew.is_behind(now(100, 0), DRIFT_MAX, now(100, time_ms).wall);
@@ -231,8 +233,9 @@ mod tests {
         assert!(!is_behind(&close, 0), "clocks may differ by that");
     }
 
+    /// What was long on its way does not make a clock ahead.
     #[test]
-    fn what_was_long_on_its_way_does_not_make_a_clock_ahead() {
+    fn delayed_message_makes_no_clock_ahead() {
         let mut skew = Skew::default();
         // An earlier request, whose answer waits while the process stands still for 3 s, and frames
         // that answer no request.
@@ -254,8 +257,9 @@ mod tests {
         assert_eq!(skew.vouchers(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
     }
 
+    /// An answer to what was sent long ago bounds nothing too tightly.
     #[test]
-    fn an_answer_to_what_was_sent_long_ago_bounds_nothing_too_tightly() {
+    fn late_answer_gives_no_tight_bound() {
         let mut skew = Skew::default();
         for id in 0..10_000_u64 {
             skew.mark(OpId(id), now(id * 2, 0).at);
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_bounds_a_clock_from_when_its_request_was_sent() {
+    fn answer_bounds_the_clock_from_request_time() {
         let mut skew = Skew::default();
         skew.mark(OpId(1), now(0, 0).at);
         skew.mark(OpId(2), now(3_000, 0).at);
@@ -282,8 +286,9 @@ mod tests {
         assert!(skew.is_ahead(now(6_010, 3_502), DRIFT_MAX));
     }
 
+    /// The largest that a clock has shown counts for one half of the memory to all of it.
     #[test]
-    fn the_largest_that_a_clock_has_shown_counts_for_one_half_of_the_memory_to_all_of_it() {
+    fn largest_sample_lasts_at_least_half_memory() {
         let half = u64::try_from(MEMORY.as_millis()).unwrap() / 2;
         let is_behind =
             |skew: &Skew, at_ms| skew.is_behind(now(at_ms, 0), DRIFT_MAX, WallTime::EPOCH);
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_behind_by_more_than_clocks_may_differ() {
+    fn lag_beyond_the_allowed_drift_is_noticed() {
         for (ahead_ms, is_behind) in [(500, false), (501, true)] {
             let mut skew = Skew::default();
             skew.note(now(5, 0), NodeId(2), now(5, ahead_ms).wall);
@@ -313,8 +318,9 @@ mod tests {
         }
     }
 
+    /// A clock was heard within a time that is not up.
     #[test]
-    fn a_clock_was_heard_within_a_time_that_is_not_up() {
+    fn clock_counts_as_heard_until_timeout() {
         let mut skew = Skew::default();
         let time = Duration::from_millis(100);
         skew.note(now(5, 0), NodeId(2), now(5, 0).wall);
@@ -327,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_ahead_of_this_node_is_shown_by_how_much() {
+    fn peers_ahead_are_shown_with_their_offset() {
         let mut skew = Skew::default();
         skew.note(now(5, 100), NodeId(2), now(5, 0).wall);
         skew.note(now(6, 0), NodeId(3), now(6, 0).wall);
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_that_are_close_are_one_and_the_oldest_go() {
+    fn close_marks_merge_and_oldest_go() {
         let mut skew = Skew::default();
         for id in 0..10 {
             skew.mark(OpId(id), now(id / 2, 0).at);

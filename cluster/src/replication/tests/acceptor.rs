@@ -73,8 +73,9 @@ fn promised(is_sure: bool) -> ReplyKind {
     ReplyKind::Promised { is_sure }
 }
 
+/// What was merged below a promise is told and not as sure.
 #[test]
-fn what_was_merged_below_a_promise_is_told_and_not_as_sure() {
+fn merge_below_a_promise_is_reported_unsure() {
     let mut acceptor = Acceptor::new();
     assert_eq!(acceptor.ask(AskKind::Accept, 5), ACCEPTED);
     assert_eq!(acceptor.ask(AskKind::Read, 0), found(true));
@@ -87,7 +88,7 @@ fn what_was_merged_below_a_promise_is_told_and_not_as_sure() {
 }
 
 #[test]
-fn what_was_merged_below_a_promise_does_not_count_as_accepted() {
+fn merge_below_a_promise_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
     assert_eq!(acceptor.ask(AskKind::Repair, 7), MERGED);
@@ -98,7 +99,7 @@ fn what_was_merged_below_a_promise_does_not_count_as_accepted() {
 }
 
 #[test]
-fn below_the_floor_nothing_is_sure_and_nothing_accepted() {
+fn below_floor_nothing_is_sure_and_nothing_accepted() {
     let mut acceptor = Acceptor::new();
     assert_eq!(acceptor.ask(AskKind::Accept, 5), ACCEPTED);
     assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
@@ -116,7 +117,7 @@ fn below_the_floor_nothing_is_sure_and_nothing_accepted() {
 
 /// The floor is the largest promise that was dropped for lack of room.
 #[test]
-fn what_equals_the_bound_is_not_above_it() {
+fn ballot_equal_to_the_bound_is_outbid() {
     let mut acceptor = Acceptor::new();
     acceptor.replica = Replica::new(version(9));
     for kind in [AskKind::Write, AskKind::Accept, AskKind::Prepare] {
@@ -126,7 +127,7 @@ fn what_equals_the_bound_is_not_above_it() {
 }
 
 #[test]
-fn what_a_removal_would_swallow_is_not_accepted() {
+fn proposal_below_a_flush_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     acceptor.store.floor = version(9);
     for kind in [AskKind::Write, AskKind::Accept, AskKind::Prepare] {

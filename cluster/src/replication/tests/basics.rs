@@ -10,8 +10,9 @@ use crate::time::Instant;
 use crate::topology::tests::topology;
 use crate::wire::message::{Ask, AskKind, Reason, ReplyKind};
 
+/// What is written at one node is read at every other.
 #[test]
-fn what_is_written_at_one_node_is_read_at_every_other() {
+fn write_is_read_at_every_node() {
     for level in [Level::One, Level::Quorum, Level::All, Level::Count(2), Level::Linearizable] {
         let mut cluster = Cluster::new(5);
         assert!(is_acknowledged(&cluster.write(1, b"k", b"one", level)), "{level:?}");
@@ -23,7 +24,7 @@ fn what_is_written_at_one_node_is_read_at_every_other() {
 }
 
 #[test]
-fn changes_of_one_key_from_all_nodes_add_up() {
+fn concurrent_changes_of_one_key_add_up() {
     let mut cluster = Cluster::new(3);
     let mut ops = Vec::new();
     for _ in 0..20 {
@@ -41,8 +42,9 @@ fn changes_of_one_key_from_all_nodes_add_up() {
     assert!(done > 0);
 }
 
+/// Too few replicas are told at once and nothing is sent.
 #[test]
-fn too_few_replicas_are_told_at_once_and_nothing_is_sent() {
+fn missing_quorum_fails_without_sending() {
     let mut cluster = Cluster::new(3);
     cluster.set_down(2, true);
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
@@ -60,7 +62,7 @@ fn too_few_replicas_are_told_at_once_and_nothing_is_sent() {
 }
 
 #[test]
-fn a_silent_replica_makes_a_write_unknown_not_failed() {
+fn silent_replica_makes_a_write_unknown_not_failed() {
     let mut cluster = Cluster::new(3);
     // Nodes 2 and 3 are down, and node 1 does not know it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
@@ -70,8 +72,9 @@ fn a_silent_replica_makes_a_write_unknown_not_failed() {
     assert!(matches!(end, End::Done(Outcome::NotApplied(_))), "{end:?}");
 }
 
+/// A peer that was away is fed what it missed.
 #[test]
-fn a_peer_that_was_away_is_fed_what_it_missed() {
+fn returning_peer_gets_missed_writes() {
     let mut cluster = Cluster::new(3);
     cluster.set_down(3, true);
     for number in 0..500 {
@@ -86,7 +89,7 @@ fn a_peer_that_was_away_is_fed_what_it_missed() {
 }
 
 #[test]
-fn a_read_mends_a_replica_that_has_an_older_value() {
+fn read_mends_replica_that_has_older_value() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"k", b"old", Level::All);
     cluster.down.insert(NodeId(3));
@@ -97,8 +100,9 @@ fn a_read_mends_a_replica_that_has_an_older_value() {
     assert_eq!(value(&cluster.nodes[&NodeId(3)].store.records[&b"k"[..]]), Some(b"new".to_vec()));
 }
 
+/// A promise that nobody comes back to does not keep a replica from being mended.
 #[test]
-fn a_promise_that_nobody_comes_back_to_does_not_keep_a_replica_from_being_mended() {
+fn abandoned_promise_does_not_block_repair() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"n", b"1", Level::All);
     // Three replicas promise, and the proposer falls silent.
@@ -139,7 +143,7 @@ fn a_promise_that_nobody_comes_back_to_does_not_keep_a_replica_from_being_mended
 }
 
 #[test]
-fn what_was_not_applied_comes_to_nobody_later() {
+fn unapplied_write_never_spreads() {
     let mut cluster = Cluster::new(3);
     for node in cluster.nodes.values_mut() {
         node.store.is_full = true;
@@ -163,7 +167,7 @@ fn what_was_not_applied_comes_to_nobody_later() {
 }
 
 #[test]
-fn changes_are_proposed_best_by_the_first_replica_that_answers() {
+fn first_answering_replica_is_the_preferred_proposer() {
     let topology = Arc::new(topology(3, 3));
     let placement = Arc::new(Placement::new(&topology));
     let mut view = View::new(topology, placement, Some(NodeId(1)));
@@ -181,7 +185,7 @@ fn changes_are_proposed_best_by_the_first_replica_that_answers() {
 }
 
 #[test]
-fn a_write_below_a_promise_is_made_again_above_it() {
+fn write_below_promise_is_made_again_above_it() {
     let mut cluster = Cluster::new(3);
     let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
     // The replicas have promised; the acceptance is still to come.
@@ -197,8 +201,9 @@ fn a_write_below_a_promise_is_made_again_above_it() {
     assert!([text("7"), text("8")].contains(&last), "{last:?}");
 }
 
+/// A change waits for nothing and what follows it waits for it.
 #[test]
-fn a_change_waits_for_nothing_and_what_follows_it_waits_for_it() {
+fn change_starts_at_once_and_successors_wait() {
     let mut cluster = Cluster::new(3);
     let ops: Vec<_> =
         (0..3).map(|_| cluster.begin(1, b"n", Level::Linearizable, Work::Change)).collect();
@@ -214,7 +219,7 @@ fn a_change_waits_for_nothing_and_what_follows_it_waits_for_it() {
 }
 
 #[test]
-fn a_clock_that_most_find_ahead_writes_nothing() {
+fn clock_that_most_find_ahead_writes_nothing() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     assert_eq!(cluster.read(1, b"k", Level::All), End::Value(None));
@@ -226,8 +231,9 @@ fn a_clock_that_most_find_ahead_writes_nothing() {
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)), "it was set right");
 }
 
+/// A node that stood still is not ahead of what was sent to it meanwhile.
 #[test]
-fn a_node_that_stood_still_is_not_ahead_of_what_was_sent_to_it_meanwhile() {
+fn paused_node_is_not_judged_ahead() {
     let mut cluster = Cluster::new(3);
     let read = cluster.begin(1, b"k", Level::All, Work::Read);
     // Both replicas have answered and sent other frames; the node reads none of them for 3 s.
@@ -249,7 +255,7 @@ fn a_node_that_stood_still_is_not_ahead_of_what_was_sent_to_it_meanwhile() {
 }
 
 #[test]
-fn what_a_removal_would_swallow_is_written_again_above_it() {
+fn write_below_a_flush_is_retried_above() {
     let mut cluster = Cluster::new(3);
     let floor = Version {
         timestamp: Timestamp::last_of(cluster.wall() + Duration::from_millis(100)),
@@ -266,8 +272,9 @@ fn what_a_removal_would_swallow_is_written_again_above_it() {
     }
 }
 
+/// A change whose time is up is unknown while its round goes on with what it has made.
 #[test]
-fn a_change_whose_time_is_up_is_unknown_while_its_round_goes_on_with_what_it_has_made() {
+fn timed_out_change_stays_in_its_round() {
     let mut cluster = Cluster::new(3);
     let first = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
     // The deadline must not fall on a retry: it passes while all replicas have refused.

@@ -21,7 +21,7 @@ fn clocks_asked(script: &mut Script) -> Vec<(NodeId, u64)> {
 }
 
 #[test]
-fn no_version_is_given_out_before_most_clocks_were_heard() {
+fn versions_wait_for_a_majority_of_clocks() {
     let mut script = Script::of_silent_clocks(5);
     let asked = clocks_asked(&mut script);
     assert_eq!(asked.len(), 4, "it asks as soon as it knows whom");
@@ -39,7 +39,7 @@ fn no_version_is_given_out_before_most_clocks_were_heard() {
 }
 
 #[test]
-fn what_waits_for_clocks_in_vain_was_not_applied() {
+fn timeout_waiting_for_clocks_is_not_applied() {
     let mut script = Script::of_silent_clocks(3);
     let ops = [
         script.begin(b"k", Level::One, put()),
@@ -58,7 +58,7 @@ fn what_waits_for_clocks_in_vain_was_not_applied() {
 
 /// The clock was set wrong while the node was down: no replica sees one of its versions.
 #[test]
-fn a_clock_that_is_ahead_from_the_start_gives_out_no_version() {
+fn clock_ahead_from_start_gives_no_version() {
     let mut script = Script::of_silent_clocks(3);
     let write = script.begin(b"k", Level::One, put());
     let ahead = Duration::from_secs(600);
@@ -73,8 +73,9 @@ fn a_clock_that_is_ahead_from_the_start_gives_out_no_version() {
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
 
+/// Clocks are asked for again when nothing was heard for a while.
 #[test]
-fn clocks_are_asked_for_again_when_nothing_was_heard_for_a_while() {
+fn silence_makes_clocks_be_asked_again() {
     let mut script = Script::new(3);
     script.clocks_are_silent = true;
     script.run_for(Duration::from_secs(4));
@@ -91,8 +92,9 @@ fn clocks_are_asked_for_again_when_nothing_was_heard_for_a_while() {
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
 }
 
+/// Versions that are too far ahead of the clock are not given out.
 #[test]
-fn versions_that_are_too_far_ahead_of_the_clock_are_not_given_out() {
+fn versions_far_ahead_are_withheld() {
     let mut script = Script::new(3);
     let far = script.now().wall + Duration::from_secs(3_600);
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
@@ -116,7 +118,7 @@ fn one_that_is_alone_waits_for_nobody() {
 /// The earlier run gave out versions for keys that this node does not store. Its clock was ahead by
 /// the allowed drift, and its versions were ahead of that by as much again.
 #[test]
-fn what_was_given_out_before_a_restart_is_not_given_out_again() {
+fn versions_are_not_reused_after_restart() {
     let mut script = Script::of_past(3, Timestamp(1));
     let given_before = script.now().wall + CONFIG.drift_max + CONFIG.drift_max;
     let early = script.begin(b"k", Level::Quorum, put());
@@ -136,7 +138,7 @@ fn what_was_given_out_before_a_restart_is_not_given_out_again() {
 }
 
 #[test]
-fn a_clock_that_is_behind_gives_out_no_version() {
+fn clock_that_is_behind_gives_out_no_version() {
     let mut script = Script::of_silent_clocks(3);
     let write = script.begin(b"k", Level::Quorum, put());
     for (node, request) in clocks_asked(&mut script) {
@@ -146,8 +148,9 @@ fn a_clock_that_is_behind_gives_out_no_version() {
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockBehind)));
 }
 
+/// Who has not shown its clock is asked again soon and nobody else.
 #[test]
-fn who_has_not_shown_its_clock_is_asked_again_soon_and_nobody_else() {
+fn only_unheard_clocks_are_asked_again() {
     let mut script = Script::of_silent_clocks(5);
     let asked = clocks_asked(&mut script);
     let (first, request, wall) = (asked[0].0, asked[0].1, script.now().wall);
@@ -181,7 +184,7 @@ fn why_nothing_is_written_is_told() {
 }
 
 #[test]
-fn versions_may_be_as_far_ahead_as_clocks_may_differ() {
+fn versions_may_lead_by_the_allowed_drift() {
     let trouble = |script: &Script| script.coordinator.clock_trouble(script.now());
     let mut script = Script::new(3);
     let far = script.now().wall + CONFIG.drift_max;
@@ -193,7 +196,7 @@ fn versions_may_be_as_far_ahead_as_clocks_may_differ() {
 
 /// Another member takes its place, which was not heard either.
 #[test]
-fn the_clock_of_a_member_that_is_gone_for_good_is_not_waited_for() {
+fn removed_members_clock_is_not_awaited() {
     let mut script = Script::of_silent_clocks(4);
     let asked = clocks_asked(&mut script);
     let write = script.begin(b"k", Level::One, put());

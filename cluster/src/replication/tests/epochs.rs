@@ -59,7 +59,7 @@ fn promises_of_former_replicas_lead_to_nothing() {
 }
 
 #[test]
-fn an_accept_that_was_sent_before_is_uncertain_after() {
+fn accept_that_was_sent_before_is_uncertain_after() {
     let (after, key) = joined();
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Linearizable, Work::Change);
@@ -78,8 +78,9 @@ fn an_accept_that_was_sent_before_is_uncertain_after() {
     assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(Why::Contended)));
 }
 
+/// A change of the topology that leaves the replicas leaves a round alone.
 #[test]
-fn a_change_of_the_topology_that_leaves_the_replicas_leaves_a_round_alone() {
+fn unrelated_topology_change_leaves_the_round_alone() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
@@ -95,8 +96,9 @@ fn a_change_of_the_topology_that_leaves_the_replicas_leaves_a_round_alone() {
     assert!(is_acknowledged(&script.ends[&op]));
 }
 
+/// A round begins anew where a key had other replicas for a while.
 #[test]
-fn a_round_begins_anew_where_a_key_had_other_replicas_for_a_while() {
+fn replica_change_restarts_the_round() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, Work::Change);
     let request = script.last().1.request;
@@ -108,8 +110,9 @@ fn a_round_begins_anew_where_a_key_had_other_replicas_for_a_while() {
     assert_eq!(script.last().1.kind, AskKind::Prepare);
 }
 
+/// What former replicas have written counts no more and is not forgotten.
 #[test]
-fn what_former_replicas_have_written_counts_no_more_and_is_not_forgotten() {
+fn former_replicas_writes_are_remembered_not_counted() {
     let (after, key) = joined();
     let mut script = Script::new(3);
     let work = Work::Write(Draft::new(&key, Some(b"v"), None));
@@ -135,7 +138,7 @@ fn what_former_replicas_have_written_counts_no_more_and_is_not_forgotten() {
 }
 
 #[test]
-fn what_former_replicas_have_told_counts_no_more() {
+fn former_replicas_answers_do_not_count() {
     let (after, key) = joined();
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::All, Work::Read);

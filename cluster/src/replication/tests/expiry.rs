@@ -33,8 +33,9 @@ fn read(cluster: &mut Cluster, at: u16, level: Level) -> End {
     cluster.ends[&op].clone()
 }
 
+/// Once a linearizable read has found a key ended it stays so for clocks that are behind.
 #[test]
-fn once_a_linearizable_read_has_found_a_key_ended_it_stays_so_for_clocks_that_are_behind() {
+fn linearizable_expiry_holds_for_lagging_clocks() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 300);
     write(&mut cluster, 2, Duration::from_secs(1), Level::Linearizable);
@@ -51,7 +52,7 @@ fn once_a_linearizable_read_has_found_a_key_ended_it_stays_so_for_clocks_that_ar
 }
 
 #[test]
-fn below_linearizable_an_ended_key_is_nothing_and_nothing_is_written() {
+fn weak_read_of_expired_key_writes_nothing() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(1), Level::All);
     let before = copies(&cluster, b"k");
@@ -62,8 +63,9 @@ fn below_linearizable_an_ended_key_is_nothing_and_nothing_is_written() {
     assert_eq!(copies(&cluster, b"k"), before);
 }
 
+/// A linearizable read deletes no key whose time has come for a wrong clock only.
 #[test]
-fn a_linearizable_read_deletes_no_key_whose_time_has_come_for_a_wrong_clock_only() {
+fn wrong_clock_expires_no_key_linearizably() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.down.insert(NodeId(2));
@@ -88,8 +90,9 @@ fn a_linearizable_read_deletes_no_key_whose_time_has_come_for_a_wrong_clock_only
     }
 }
 
+/// A change of a key with an expiry is made of its value until it is over for the proposer.
 #[test]
-fn a_change_of_a_key_with_an_expiry_is_made_of_its_value_until_it_is_over_for_the_proposer() {
+fn change_judges_expiry_by_the_proposer() {
     for ahead_ms in [-300, 0, 300] {
         let mut cluster = Cluster::new(3);
         // The replicas that answer first have other clocks than the proposer.
@@ -104,8 +107,9 @@ fn a_change_of_a_key_with_an_expiry_is_made_of_its_value_until_it_is_over_for_th
     }
 }
 
+/// A value with a short time to live is read where a replica is ahead.
 #[test]
-fn a_value_with_a_short_time_to_live_is_read_where_a_replica_is_ahead() {
+fn short_lived_value_survives_a_fast_replica() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 400);
     cluster.ahead_ms.insert(NodeId(3), 400);
@@ -115,8 +119,9 @@ fn a_value_with_a_short_time_to_live_is_read_where_a_replica_is_ahead() {
     }
 }
 
+/// Of equal versions the one with a value counts in whatever order replicas answer.
 #[test]
-fn of_equal_versions_the_one_with_a_value_counts_in_whatever_order_replicas_answer() {
+fn value_beats_absence_at_equal_versions() {
     for (freed, level) in (1..=3).flat_map(|it| [(it, Level::All), (it, Level::Linearizable)]) {
         let mut cluster = Cluster::new(3);
         let expires_at = write(&mut cluster, 1, Duration::from_secs(60), Level::All);
@@ -132,7 +137,7 @@ fn of_equal_versions_the_one_with_a_value_counts_in_whatever_order_replicas_answ
 }
 
 #[test]
-fn a_value_that_most_replicas_have_freed_has_ended() {
+fn value_that_most_replicas_have_freed_has_ended() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(60), Level::All);
     for node in cluster.nodes.values_mut() {
@@ -147,8 +152,9 @@ fn a_value_that_most_replicas_have_freed_has_ended() {
     assert_eq!(copies(&cluster, b"k"), chosen, "it ends once");
 }
 
+/// A change that leaves an ended key alone ends it for everybody.
 #[test]
-fn a_change_that_leaves_an_ended_key_alone_ends_it_for_everybody() {
+fn change_of_expired_key_deletes_it_everywhere() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 300);
     write(&mut cluster, 2, Duration::from_secs(1), Level::All);
@@ -160,8 +166,9 @@ fn a_change_that_leaves_an_ended_key_alone_ends_it_for_everybody() {
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
 }
 
+/// Values are freed when most others say that the clock is right and not before.
 #[test]
-fn values_are_freed_when_most_others_say_that_the_clock_is_right_and_not_before() {
+fn expired_values_are_freed_after_clocks_agree() {
     let mut cluster = Cluster::new(3);
     let ended = |cluster: &Cluster, at: u16| {
         let coordinator = &cluster.nodes[&NodeId(at)].coordinator;
@@ -177,8 +184,9 @@ fn values_are_freed_when_most_others_say_that_the_clock_is_right_and_not_before(
     assert_eq!(ended(&cluster, 1), Some(cluster.wall() - drift_max));
 }
 
+/// A clock that is far behind shows nothing whose time is over for most.
 #[test]
-fn a_clock_that_is_far_behind_shows_nothing_whose_time_is_over_for_most() {
+fn lagging_clock_shows_no_expired_value() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.ahead_ms.insert(NodeId(1), -120_000);

@@ -39,7 +39,7 @@ fn missed_by_the_third() -> Script {
 }
 
 #[test]
-fn what_a_replica_has_said_before_it_was_lost_counts() {
+fn answer_counts_after_its_replica_is_lost() {
     let mut script = Script::new(3);
     let op = write(&mut script, Level::All);
     script.reply(1, WRITTEN, None);
@@ -56,8 +56,9 @@ fn what_a_replica_has_said_before_it_was_lost_counts() {
     assert_eq!(script.ends[&op], text("v"));
 }
 
+/// Who is lost before it has answered is not waited for.
 #[test]
-fn who_is_lost_before_it_has_answered_is_not_waited_for() {
+fn lost_replica_is_not_waited_for() {
     let mut script = Script::new(3);
     let why = Why::TooFew { reachable: 2, needed: 3 };
     let op = write(&mut script, Level::All);
@@ -77,7 +78,7 @@ fn who_is_lost_before_it_has_answered_is_not_waited_for() {
 
 /// Seed 0x55d4ab3 spent its time on them: each refusal led to a retry of its own.
 #[test]
-fn replicas_that_refuse_for_now_are_asked_again_together() {
+fn busy_replicas_are_asked_again_together() {
     for level in [Level::All, Level::Linearizable] {
         let mut script = Script::new(3);
         script.begin(b"k", level, Work::Read);
@@ -95,7 +96,7 @@ fn replicas_that_refuse_for_now_are_asked_again_together() {
 }
 
 #[test]
-fn a_change_is_made_with_no_more_than_a_majority() {
+fn change_is_made_with_no_more_than_majority() {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
@@ -110,8 +111,9 @@ fn a_change_is_made_with_no_more_than_a_majority() {
     assert!(is_acknowledged(&script.ends[&op]));
 }
 
+/// A peer is fed when it can be reached and not before.
 #[test]
-fn a_peer_is_fed_when_it_can_be_reached_and_not_before() {
+fn catch_up_waits_until_peer_is_reachable() {
     let mut script = missed_by_the_third();
     let asked = script.asked.len();
     script.run_for(Duration::from_secs(5));
@@ -123,8 +125,9 @@ fn a_peer_is_fed_when_it_can_be_reached_and_not_before() {
     assert_eq!((lag(&script), script.coordinator.stats().caught_up), (None, 1));
 }
 
+/// Feeding goes on when another is lost and pauses when the peer is.
 #[test]
-fn feeding_goes_on_when_another_is_lost_and_pauses_when_the_peer_is() {
+fn catch_up_pauses_only_for_its_peer() {
     let mut script = missed_by_the_third();
     script.reach(&[1, 2, 3]);
     script.lose(2);
@@ -143,8 +146,9 @@ fn feeding_goes_on_when_another_is_lost_and_pauses_when_the_peer_is() {
     assert_eq!(lag(&script), None);
 }
 
+/// A copy that is not confirmed in time is sent again.
 #[test]
-fn a_copy_that_is_not_confirmed_in_time_is_sent_again() {
+fn unconfirmed_copy_is_sent_again() {
     let mut script = missed_by_the_third();
     script.reach(&[1, 2, 3]);
     let first = script.last().1.request;
@@ -156,8 +160,9 @@ fn a_copy_that_is_not_confirmed_in_time_is_sent_again() {
     assert_eq!(lag(&script), None);
 }
 
+/// Who could not say it yet is asked again and nobody else.
 #[test]
-fn who_could_not_say_it_yet_is_asked_again_and_nobody_else() {
+fn only_unready_replicas_are_asked_again() {
     let mut script = Script::new(3);
     let alone = script.begin(b"k", Level::One, Work::Read);
     assert_eq!(script.last().0, [NodeId(1)], "its own replica is enough");
@@ -184,8 +189,9 @@ fn who_could_not_say_it_yet_is_asked_again_and_nobody_else() {
     assert!(is_acknowledged(&script.ends[&kept]));
 }
 
+/// A write below something larger is made again above it.
 #[test]
-fn a_write_below_something_larger_is_made_again_above_it() {
+fn outbid_write_is_retried_above() {
     let mut script = Script::new(3);
     let op = write(&mut script, Level::Quorum);
     let first = script.last().1.request;
@@ -208,8 +214,9 @@ fn a_write_below_something_larger_is_made_again_above_it() {
     assert_eq!(script.coordinator.stats().retries, 1);
 }
 
+/// What was promised before everything was removed is no more.
 #[test]
-fn what_was_promised_before_everything_was_removed_is_no_more() {
+fn flush_voids_earlier_promises() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
@@ -224,7 +231,7 @@ fn what_was_promised_before_everything_was_removed_is_no_more() {
 
 /// Seed 0x50e0a6: an append was read, then removed with everything else, and came back.
 #[test]
-fn what_may_have_been_accepted_before_everything_was_removed_is_not_proposed_again() {
+fn flush_voids_possibly_accepted_values() {
     for is_accepted in [true, false] {
         let mut script = Script::new(3);
         let op = script.begin(b"k", Level::Linearizable, Work::Change);
@@ -256,8 +263,9 @@ fn read_that_proposes(script: &mut Script) -> OpId {
     op
 }
 
+/// A read that came to nothing was not applied whatever it has proposed.
 #[test]
-fn a_read_that_came_to_nothing_was_not_applied_whatever_it_has_proposed() {
+fn failed_read_is_never_unknown() {
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
     script.run_for(CONFIG.request_timeout);
@@ -276,7 +284,7 @@ fn a_read_that_came_to_nothing_was_not_applied_whatever_it_has_proposed() {
 }
 
 #[test]
-fn a_change_that_all_have_put_off_was_not_applied() {
+fn change_deferred_by_all_is_not_applied() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
@@ -291,8 +299,9 @@ fn a_change_that_all_have_put_off_was_not_applied() {
     assert_eq!(script.ends[&op], not_applied(Why::Refused(Reason::Frozen)));
 }
 
+/// A change that was sent is unknown when its time is up.
 #[test]
-fn a_change_that_was_sent_is_unknown_when_its_time_is_up() {
+fn sent_change_times_out_as_unknown() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
@@ -303,8 +312,9 @@ fn a_change_that_was_sent_is_unknown_when_its_time_is_up() {
     assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(why)));
 }
 
+/// Who is outbid again and again pauses longer up to a bound.
 #[test]
-fn who_is_outbid_again_and_again_pauses_longer_up_to_a_bound() {
+fn outbid_round_backs_off_up_to_bound() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, Work::Change);
     let mut pauses = Vec::new();
@@ -324,7 +334,7 @@ fn who_is_outbid_again_and_again_pauses_longer_up_to_a_bound() {
 
 /// One replica was away and comes back; the other is silent, which the coordinator does not know yet.
 #[test]
-fn a_replica_that_can_be_reached_again_is_asked_for_what_waits_for_another() {
+fn reconnected_replica_is_asked_for_pending_work() {
     for level in [Level::Quorum, Level::Linearizable] {
         let mut cluster = Cluster::new(3);
         cluster.write(1, b"k", b"v", level);

@@ -106,8 +106,9 @@ const SURE: ReplyKind = ReplyKind::Found { is_sure: true };
 const UNSURE: ReplyKind = ReplyKind::Found { is_sure: false };
 const PROMISED: ReplyKind = ReplyKind::Promised { is_sure: true };
 
+/// A write waits for what it appends or for the record that is newer.
 #[test]
-fn a_write_waits_for_what_it_appends_or_for_the_record_that_is_newer() {
+fn write_waits_for_its_own_or_newer_record() {
     let mut one = One::new();
     assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
     let replaced = ReplyKind::Written { replaced: true };
@@ -118,7 +119,7 @@ fn a_write_waits_for_what_it_appends_or_for_the_record_that_is_newer() {
 
 /// Most clocks were an hour ahead, and were set right: what was written then stays above all writes for an hour.
 #[test]
-fn a_write_that_would_lose_against_a_record_from_the_future_is_not_acknowledged() {
+fn write_losing_to_future_record_is_refused() {
     let mut one = One::new();
     let hour = Duration::from_secs(3_600);
     let timestamp = Timestamp::from_wall(WALL + hour);
@@ -135,8 +136,9 @@ fn a_write_that_would_lose_against_a_record_from_the_future_is_not_acknowledged(
     assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
 }
 
+/// A plain write has to be above a promise and above what was removed.
 #[test]
-fn a_plain_write_has_to_be_above_a_promise_and_above_what_was_removed() {
+fn plain_write_must_exceed_promise_and_flush() {
     let mut one = One::new();
     assert_eq!(one.say(AskKind::Prepare, &ballot(5)), PROMISED);
     for number in [4, 5] {
@@ -150,8 +152,9 @@ fn a_plain_write_has_to_be_above_a_promise_and_above_what_was_removed() {
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
+/// A promise is for a ballot above all that was promised accepted or removed.
 #[test]
-fn a_promise_is_for_a_ballot_above_all_that_was_promised_accepted_or_removed() {
+fn promise_needs_the_highest_ballot() {
     let mut one = One::new();
     assert_eq!(one.ask(AskKind::Prepare, &ballot(5)), (PROMISED, Hold::Promise));
     for number in [4, 5] {
@@ -173,8 +176,9 @@ fn a_promise_is_for_a_ballot_above_all_that_was_promised_accepted_or_removed() {
     assert_eq!(one.say(AskKind::Prepare, &ballot(10)), PROMISED);
 }
 
+/// A bound of promises is durable for a lease before the first of them is given.
 #[test]
-fn a_bound_of_promises_is_durable_for_a_lease_before_the_first_of_them_is_given() {
+fn promise_bound_is_durable_before_first_promise() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     let bound = one.store.promised;
@@ -190,8 +194,9 @@ fn a_bound_of_promises_is_durable_for_a_lease_before_the_first_of_them_is_given(
     assert!(one.store.promised > beyond);
 }
 
+/// After a restart all up to the bound counts as promised.
 #[test]
-fn after_a_restart_all_up_to_the_bound_counts_as_promised() {
+fn restart_treats_the_bound_as_promised() {
     let mut one = One::new();
     one.say(AskKind::Write, &put(b"a", 4));
     one.say(AskKind::Prepare, &ballot(5));
@@ -223,8 +228,9 @@ fn having_nothing_is_sure() {
     assert_eq!(one.read(), (SURE, None));
 }
 
+/// What was promised is accepted and what is below the promise is not.
 #[test]
-fn what_was_promised_is_accepted_and_what_is_below_the_promise_is_not() {
+fn accept_needs_at_least_the_promised_ballot() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     assert_eq!(one.ask(AskKind::Accept, &put(b"a", 4)), (outbid(5), Hold::Nothing));
@@ -238,8 +244,9 @@ fn what_was_promised_is_accepted_and_what_is_below_the_promise_is_not() {
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
+/// What was accepted is accepted once more when it is asked once more.
 #[test]
-fn what_was_accepted_is_accepted_once_more_when_it_is_asked_once_more() {
+fn accept_is_idempotent() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.say(AskKind::Accept, &put(b"a", 5));
@@ -253,8 +260,9 @@ fn what_was_accepted_is_accepted_once_more_when_it_is_asked_once_more() {
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), bound, "who can tell how it came");
 }
 
+/// What came to the store by another way is neither overwritten nor taken for accepted.
 #[test]
-fn what_came_to_the_store_by_another_way_is_neither_overwritten_nor_taken_for_accepted() {
+fn merged_record_is_neither_overwritten_nor_accepted() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.store.apply(Slot::of(b"k").first(), &put(b"a", 9)).unwrap();
@@ -265,8 +273,9 @@ fn what_came_to_the_store_by_another_way_is_neither_overwritten_nor_taken_for_ac
     assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())));
 }
 
+/// A copy that changes nothing leaves what was accepted sure.
 #[test]
-fn a_copy_that_changes_nothing_leaves_what_was_accepted_sure() {
+fn redundant_copy_keeps_acceptance_sure() {
     let mut one = One::new();
     one.say(AskKind::Write, &put(b"b", 5));
     one.say(AskKind::Prepare, &ballot(9));
@@ -281,7 +290,7 @@ fn a_copy_that_changes_nothing_leaves_what_was_accepted_sure() {
 }
 
 #[test]
-fn a_copy_that_is_not_below_the_promise_ends_it() {
+fn copy_that_is_not_below_promise_ends_it() {
     for number in [5, 6] {
         let mut one = One::new();
         one.say(AskKind::Prepare, &ballot(5));
@@ -296,16 +305,18 @@ fn a_copy_that_is_not_below_the_promise_ends_it() {
     }
 }
 
+/// A copy of which nobody wants to hear is taken without an answer.
 #[test]
-fn a_copy_of_which_nobody_wants_to_hear_is_taken_without_an_answer() {
+fn unnumbered_repair_gets_no_answer() {
     let mut one = One::new();
     let ask = Ask { request: 0, epoch: one.view.epoch(), kind: AskKind::Repair };
     assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap().reply, None);
     assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
 }
 
+/// What was removed is neither promised nor accepted again.
 #[test]
-fn what_was_removed_is_neither_promised_nor_accepted_again() {
+fn flushed_ballots_are_refused() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.store.floor = version(5);
@@ -317,8 +328,9 @@ fn what_was_removed_is_neither_promised_nor_accepted_again() {
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 8)), outbid(8));
 }
 
+/// A promise is forgotten when the version has reached it and not sooner.
 #[test]
-fn a_promise_is_forgotten_when_the_version_has_reached_it_and_not_sooner() {
+fn promise_lasts_until_a_version_reaches_it() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.say(AskKind::Accept, &put(b"a", 4));
@@ -333,8 +345,9 @@ fn a_promise_is_forgotten_when_the_version_has_reached_it_and_not_sooner() {
     assert_eq!(one.replica.promise_count(), 0);
 }
 
+/// Of too many promises the oldest are kept by the floor.
 #[test]
-fn of_too_many_promises_the_oldest_are_kept_by_the_floor() {
+fn excess_promises_fold_into_the_floor() {
     let mut one = One::new();
     let keys: Vec<String> = (0..=PROMISE_COUNT_MAX).map(|it| format!("k{it}")).collect();
     let at = |index: usize| Mutation { key: keys[index].as_bytes(), ..ballot(index as u64 + 10) };
@@ -357,8 +370,9 @@ fn of_too_many_promises_the_oldest_are_kept_by_the_floor() {
     );
 }
 
+/// A node answers for what it serves and in its epoch only.
 #[test]
-fn a_node_answers_for_what_it_serves_and_in_its_epoch_only() {
+fn replica_serves_only_its_slots_and_epoch() {
     let kinds = [AskKind::Read, AskKind::Write, AskKind::Repair, AskKind::Prepare, AskKind::Accept];
     let (epoch, mutation) = (One::new().view.epoch(), put(b"a", 5));
     let refused = |reason| ReplyKind::Refused { epoch, reason };
@@ -388,7 +402,7 @@ fn a_node_answers_for_what_it_serves_and_in_its_epoch_only() {
 }
 
 #[test]
-fn a_node_answers_for_keys_of_its_own_only() {
+fn node_answers_for_keys_of_its_own_only() {
     let mut one = One::in_cluster_of(4);
     let epoch = one.view.epoch();
     let is_foreign = |it: &Vec<u8>| !one.view.is_mine(Slot::of(it).first());
@@ -402,7 +416,7 @@ fn a_node_answers_for_keys_of_its_own_only() {
 }
 
 #[test]
-fn a_clock_is_shown_to_whoever_asks() {
+fn clock_is_shown_to_whoever_asks() {
     let mut one = One::new();
     one.replica_state = ReplicaState::Empty;
     let ask = Ask { request: REQUEST, epoch: 0, kind: AskKind::Clock };
@@ -411,8 +425,9 @@ fn a_clock_is_shown_to_whoever_asks() {
     assert_eq!((answer.record.is_none(), answer.hold), (true, Hold::Nothing));
 }
 
+/// A version from too far ahead is refused and one that is not is passed by the clock.
 #[test]
-fn a_version_from_too_far_ahead_is_refused_and_one_that_is_not_is_passed_by_the_clock() {
+fn versions_advance_the_clock_unless_too_far() {
     let far = Timestamp::from_wall(WALL + CONFIG.drift_max + Duration::from_millis(1));
     let far = Version { timestamp: far, node: NodeId(2) };
     for kind in [AskKind::Write, AskKind::Repair, AskKind::Prepare, AskKind::Accept] {
@@ -428,8 +443,9 @@ fn a_version_from_too_far_ahead_is_refused_and_one_that_is_not_is_passed_by_the_
     assert_eq!(one.clock.latest(), Timestamp::ZERO, "what is read has no version yet");
 }
 
+/// What a store cannot do is refused and what it will do later is asked again.
 #[test]
-fn what_a_store_cannot_do_is_refused_and_what_it_will_do_later_is_asked_again() {
+fn store_errors_refuse_and_busy_stores_retry() {
     for kind in [AskKind::Write, AskKind::Repair, AskKind::Accept] {
         let mut one = One::new();
         one.say(AskKind::Prepare, &ballot(5));

@@ -26,8 +26,9 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     (early, late)
 }
 
+/// What may have been accepted is proposed again with all its changes.
 #[test]
-fn what_may_have_been_accepted_is_proposed_again_with_all_its_changes() {
+fn possibly_accepted_round_keeps_all_its_changes() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     let base = record(b"k", b"x", 5);
@@ -71,7 +72,7 @@ fn what_may_have_been_accepted_is_proposed_again_with_all_its_changes() {
 }
 
 #[test]
-fn a_change_that_was_not_applied_is_in_no_later_try() {
+fn unapplied_change_is_in_no_later_try() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     // No replica promises before the deadline of the first change.

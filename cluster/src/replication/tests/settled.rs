@@ -19,8 +19,9 @@ fn lag(script: &Script) -> Option<u64> {
     script.coordinator.lags().find(|(peer, _)| *peer == NodeId(3)).map(|(_, missed)| missed.from)
 }
 
+/// A replica that stands still holds up nothing and is fed all when it goes on.
 #[test]
-fn a_replica_that_stands_still_holds_up_nothing_and_is_fed_all_when_it_goes_on() {
+fn paused_replica_delays_nothing_and_catches_up() {
     const WRITE_COUNT: usize = 100_000;
     let mut script = Script::new(3);
     let (mut most_count, mut most_bytes) = (0, 0);
@@ -53,8 +54,9 @@ fn a_replica_that_stands_still_holds_up_nothing_and_is_fed_all_when_it_goes_on()
     assert!(fed >= WRITE_COUNT - 128, "{fed} of {WRITE_COUNT} were fed");
 }
 
+/// A copy that is confirmed late is not missed and one that is refused is.
 #[test]
-fn a_copy_that_is_confirmed_late_is_not_missed_and_one_that_is_refused_is() {
+fn refused_copy_is_missed_but_late_is_not() {
     let mut script = Script::new(3);
     let op = write(&mut script, b"one");
     let request = script.last().1.request;
@@ -76,8 +78,9 @@ fn a_copy_that_is_confirmed_late_is_not_missed_and_one_that_is_refused_is() {
     }
 }
 
+/// A copy that is not confirmed by its deadline or by the loss of its peer is missed.
 #[test]
-fn a_copy_that_is_not_confirmed_by_its_deadline_or_by_the_loss_of_its_peer_is_missed() {
+fn unconfirmed_copy_counts_as_missed() {
     for is_lost in [false, true] {
         let mut script = Script::new(3);
         for value in [b"one", b"two"] {
@@ -102,8 +105,9 @@ fn a_copy_that_is_not_confirmed_by_its_deadline_or_by_the_loss_of_its_peer_is_mi
     }
 }
 
+/// What a round has chosen is missed by who has not confirmed it.
 #[test]
-fn what_a_round_has_chosen_is_missed_by_who_has_not_confirmed_it() {
+fn unconfirmed_round_result_counts_as_missed() {
     for is_confirmed in [false, true] {
         let mut script = Script::new(3);
         let op = script.begin(b"k", Level::Linearizable, Work::Change);
@@ -122,8 +126,9 @@ fn what_a_round_has_chosen_is_missed_by_who_has_not_confirmed_it() {
     }
 }
 
+/// A replica that tells something older after a read is decided is mended.
 #[test]
-fn a_replica_that_tells_something_older_after_a_read_is_decided_is_mended() {
+fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, Work::Read);
     let request = script.last().1.request;
@@ -139,7 +144,7 @@ fn a_replica_that_tells_something_older_after_a_read_is_decided_is_mended() {
 }
 
 #[test]
-fn one_that_tells_something_newer_has_the_others_mended() {
+fn one_that_tells_something_newer_has_others_mended() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Quorum, Work::Read);
     let request = script.last().1.request;
@@ -152,7 +157,7 @@ fn one_that_tells_something_newer_has_the_others_mended() {
 }
 
 #[test]
-fn what_is_under_way_is_bounded_in_bytes() {
+fn operations_under_way_are_bounded_in_bytes() {
     let mut script = Script::new(3);
     let value = vec![7; CONFIG.op_bytes_max / 4];
     let ops: Vec<OpId> = (0..5).map(|_| write(&mut script, &value)).collect();
@@ -194,7 +199,7 @@ fn is_mended(script: &mut Script, key: &[u8], request: u64) -> bool {
 }
 
 #[test]
-fn of_too_many_decided_reads_the_oldest_go_unmended() {
+fn excess_decided_reads_skip_repair_oldest_first() {
     let mut script = Script::new(3);
     let requests: Vec<u64> = (0..1_025).map(|_| decided_read(&mut script, b"k", b"new")).collect();
     assert!(!is_mended(&mut script, b"k", requests[0]));
@@ -205,7 +210,7 @@ fn of_too_many_decided_reads_the_oldest_go_unmended() {
 }
 
 #[test]
-fn what_decided_reads_hold_is_bounded_in_bytes() {
+fn decided_reads_are_bounded_in_bytes() {
     for (bytes, is_first_kept) in [(400 << 10, true), (600 << 10, false)] {
         let mut script = Script::new(3);
         let value = vec![7; bytes];
@@ -217,7 +222,7 @@ fn what_decided_reads_hold_is_bounded_in_bytes() {
 }
 
 #[test]
-fn a_decided_read_is_mended_until_its_time_is_up() {
+fn read_repair_lasts_until_the_deadline() {
     let mut script = Script::new(3);
     let early = decided_read(&mut script, b"k", b"new");
     script.run_for(CONFIG.request_timeout / 2);
@@ -232,8 +237,9 @@ fn a_decided_read_is_mended_until_its_time_is_up() {
     assert!(is_mended(&mut script, b"k", late));
 }
 
+/// Each late replica of a read that one has decided is mended.
 #[test]
-fn each_late_replica_of_a_read_that_one_has_decided_is_mended() {
+fn read_at_one_repairs_each_late_replica() {
     let mut script = Script::new(3);
     let mut view = View::clone(script.coordinator.view().unwrap());
     view.serves = false;
@@ -252,7 +258,7 @@ fn each_late_replica_of_a_read_that_one_has_decided_is_mended() {
 }
 
 #[test]
-fn a_read_that_has_found_nothing_leaves_nothing() {
+fn read_that_has_found_nothing_leaves_nothing() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, Work::Read);
     let request = script.last().1.request;
@@ -264,8 +270,9 @@ fn a_read_that_has_found_nothing_leaves_nothing() {
     assert!(!is_mended(&mut script, b"k", request));
 }
 
+/// A late answer that something larger was there moves the clock.
 #[test]
-fn a_late_answer_that_something_larger_was_there_moves_the_clock() {
+fn late_outbid_advances_the_clock() {
     let mut script = Script::new(3);
     write(&mut script, b"one");
     let request = script.last().1.request;

@@ -23,7 +23,7 @@ proptest! {
     }
 
     #[test]
-    fn a_packet_with_any_content_is_survived(
+    fn packet_with_any_content_is_survived(
         kind in 0_u8..9,
         claims in prop::collection::vec((1_u64..6, 0_u8..4, 0_u32..3, 999_u64..1_002), 0..20),
         damage: prop::sample::Index,

@@ -40,8 +40,9 @@ fn is_ping(body: &Body) -> bool {
     matches!(body, Body::Ping { .. })
 }
 
+/// The silent are pinged again and through others then suspected and told.
 #[test]
-fn the_silent_are_pinged_again_and_through_others_then_suspected_and_told() {
+fn silent_member_is_probed_indirectly_then_suspected() {
     let (mut swim, mut now) = acquainted(5);
     let first = next(&mut swim, &mut now, is_ping);
     let (target, ping) = (first[0].0, first[0].1.body);
@@ -64,8 +65,9 @@ fn the_silent_are_pinged_again_and_through_others_then_suspected_and_told() {
     assert_eq!(swim.local_health(), 3);
 }
 
+/// A refusal shows that the fault is not here and an ack ends the probe.
 #[test]
-fn a_refusal_shows_that_the_fault_is_not_here_and_an_ack_ends_the_probe() {
+fn nack_clears_self_and_ack_ends_probe() {
     for (is_acked, failed_count) in [(false, 1), (true, 0)] {
         let (mut swim, mut now) = acquainted(5);
         next(&mut swim, &mut now, is_ping);
@@ -81,8 +83,9 @@ fn a_refusal_shows_that_the_fault_is_not_here_and_an_ack_ends_the_probe() {
     }
 }
 
+/// An ack of another or of another probe is none.
 #[test]
-fn an_ack_of_another_or_of_another_probe_is_none() {
+fn foreign_ack_is_ignored() {
     let (mut swim, mut now) = acquainted(2);
     let ping = next(&mut swim, &mut now, is_ping);
     let Body::Ping { nonce, .. } = ping[0].1.body else { panic!("a ping") };
@@ -95,8 +98,9 @@ fn an_ack_of_another_or_of_another_probe_is_none() {
     assert_eq!(swim.stats().failed_probe_count, 1);
 }
 
+/// A probe for another passes on an answer and makes none.
 #[test]
-fn a_probe_for_another_passes_on_an_answer_and_makes_none() {
+fn indirect_probe_only_relays_the_answer() {
     let (mut swim, now) = acquainted(3);
     let two = member(2, State::Alive, 0);
     for is_answered in [true, false] {
@@ -120,7 +124,7 @@ fn a_probe_for_another_passes_on_an_answer_and_makes_none() {
 }
 
 #[test]
-fn a_refutation_is_spread() {
+fn refutation_is_spread() {
     let (mut swim, mut now) = acquainted(4);
     let said = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
     datagram(&mut swim, now, &said);
@@ -129,8 +133,9 @@ fn a_refutation_is_spread() {
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
 
+/// Who is behind with what it is believed to be is told.
 #[test]
-fn who_is_behind_with_what_it_is_believed_to_be_is_told() {
+fn outdated_member_hears_its_believed_state() {
     let (mut swim, now) = acquainted(3);
     let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[newer]));
@@ -140,7 +145,7 @@ fn who_is_behind_with_what_it_is_believed_to_be_is_told() {
 }
 
 #[test]
-fn a_suspicion_does_not_end_while_the_machine_sleeps() {
+fn suspicion_does_not_end_while_the_machine_sleeps() {
     let (mut swim, now) = acquainted(2);
     let suspect = member(2, State::Suspect, 0);
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[suspect]));
@@ -153,8 +158,9 @@ fn a_suspicion_does_not_end_while_the_machine_sleeps() {
     assert_eq!(swim.member(MemberId(2)), Some(&refuted));
 }
 
+/// One of the dead that answers again is asked for all it knows.
 #[test]
-fn one_of_the_dead_that_answers_again_is_asked_for_all_it_knows() {
+fn revived_member_is_asked_for_an_exchange() {
     let (mut swim, mut now) = acquainted(2);
     // A member that was just heard by its link is not dead.
     now = now + Config::lan().probe_interval;
@@ -172,7 +178,7 @@ fn one_of_the_dead_that_answers_again_is_asked_for_all_it_knows() {
 }
 
 #[test]
-fn a_newcomer_does_not_spread_what_all_know() {
+fn newcomer_does_not_spread_what_all_know() {
     let (mut swim, mut now) = acquainted(5);
     let first = next(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
     let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();

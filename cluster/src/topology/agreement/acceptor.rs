@@ -135,7 +135,7 @@ mod tests {
 
     /// A member that has promised does not vote for older ballots, in either round.
     #[test]
-    fn a_promise_is_kept_to_all_who_have_a_lower_ballot() {
+    fn promise_refuses_all_lower_ballots() {
         let (mut vote, change) = (Vote::default(), Change::Clear(7, 1));
         assert!(vote.promise(ballot(5)) && !vote.promise(ballot(5)) && !vote.promise(ballot(4)));
         assert!(!vote.accept(ballot(4), &change));
@@ -146,8 +146,9 @@ mod tests {
         assert_eq!(vote.accepted, Some((ballot(7), Change::Nothing)));
     }
 
+    /// A vote ends with what was agreed on and with nothing older.
     #[test]
-    fn a_vote_ends_with_what_was_agreed_on_and_with_nothing_older() {
+    fn vote_ends_only_with_the_agreed_topology() {
         let mut kept = Kept::default();
         assert_eq!(kept.slot(), 1);
         let latest = topology(3, 3);
@@ -161,8 +162,9 @@ mod tests {
         assert_eq!(kept.vote, Vote::default());
     }
 
+    /// What is kept comes back and what nobody can have kept does not.
     #[test]
-    fn what_is_kept_comes_back_and_what_nobody_can_have_kept_does_not() {
+    fn stored_state_round_trips_and_is_validated() {
         let known = Kept { current: Some(topology(3, 3)), vote: Vote::default() };
         let vote = Vote { promised: ballot(9), accepted: Some((ballot(8), Change::Clear(7, 1))) };
         let voted = Kept { vote: vote.clone(), ..known.clone() };

@@ -343,7 +343,7 @@ fn fuzz_whatever_comes_the_agreement_goes_on() {
 }
 
 #[test]
-fn fuzz_arbitrary_bytes_are_no_request_no_answer_no_topology_and_nothing_kept() {
+fn fuzz_agreement_decoders_reject_arbitrary_bytes() {
     fuzz::run!(4_000, 600, |source| {
         let bytes = source.bytes(600);
         let read = [
@@ -358,7 +358,7 @@ fn fuzz_arbitrary_bytes_are_no_request_no_answer_no_topology_and_nothing_kept() 
 }
 
 #[test]
-fn fuzz_a_damaged_file_of_the_topology_is_refused_or_read() {
+fn fuzz_damaged_topology_file_never_panics() {
     fuzz::run!(2_000, 400, |source| {
         let known = Known::default();
         let vote = Vote {

@@ -121,8 +121,9 @@ mod tests {
     use super::*;
     use crate::topology::Member;
 
+    /// A stamp is that of the bytes wherever they were read.
     #[test]
-    fn a_stamp_is_that_of_the_bytes_wherever_they_were_read() {
+    fn stamp_depends_on_the_bytes_alone() {
         let one = topology(3, 3);
         let read = Topology::decode(&one.encode()).unwrap();
         assert_eq!(Stamp::of(&one), Stamp::of(&read));
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_an_earlier_topology_is_told_the_changes_since() {
+    fn earlier_topology_gets_the_changes_since() {
         let base = topology(2, 3);
         let changes = [Change::Join(member(3)), Change::Clear(7, 1), Change::Replicas(2, 0)];
         let stamp = Stamp::of(&base);
@@ -156,7 +157,7 @@ mod tests {
 
     /// A node applies changes without checking them again.
     #[test]
-    fn changes_that_make_no_epoch_each_are_no_news() {
+    fn changes_without_their_epochs_are_no_news() {
         let told = |epochs: u64, changes: Vec<Change>| {
             let (base, latest) =
                 (Stamp { epoch: 3, hash: 1 }, Stamp { epoch: 3 + epochs, hash: 2 });

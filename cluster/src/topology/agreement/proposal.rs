@@ -261,8 +261,9 @@ mod tests {
         Proposal::new((base.clone(), Stamp::of(base)), (change.clone(), value), BALLOT)
     }
 
+    /// A newcomer is let in by majorities of those before and after.
     #[test]
-    fn a_newcomer_is_let_in_by_majorities_of_those_before_and_after() {
+    fn join_needs_old_and_new_majorities() {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Join(member(4)));
         assert_eq!(proposal.targets(), [NodeId(1), NodeId(2), NodeId(3)]);
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_to_go_decides_with_who_stays() {
+    fn leaving_member_votes_with_those_that_stay() {
         let base = topology(2, 1);
         let mut proposal = proposal(&base, &Change::Leave(member(2).id, true));
         assert_eq!(
@@ -292,8 +293,9 @@ mod tests {
         assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
+    /// All members are asked to take no writes and the voters for everything else.
     #[test]
-    fn all_members_are_asked_to_take_no_writes_and_the_voters_for_everything_else() {
+    fn freeze_asks_members_and_votes_ask_voters() {
         let base = topology(9, 3);
         for (change, asked_count) in [(Change::Clear(7, 1), 9), (Change::Replicas(2, 0), 7)] {
             let mut proposal = proposal(&base, &change);
@@ -308,8 +310,9 @@ mod tests {
         }
     }
 
+    /// A clock that leaves no room above it raises no cut.
     #[test]
-    fn a_clock_that_leaves_no_room_above_it_raises_no_cut() {
+    fn exhausted_clock_raises_no_cut() {
         let base = topology(3, 3);
         for (latest, cut) in
             [(CLEARED_TIMESTAMP_MAX - 1, CLEARED_TIMESTAMP_MAX), (CLEARED_TIMESTAMP_MAX, 7)]
@@ -324,7 +327,7 @@ mod tests {
 
     /// The members took writes after they had accepted the removal, and these must not survive it.
     #[test]
-    fn what_removes_everything_is_gone_on_with_only_while_members_take_no_writes() {
+    fn flush_proceeds_only_while_members_are_frozen() {
         let base = topology(3, 3);
         let found = Change::Clear(7, 1);
         for is_barrier in [false, true] {
@@ -347,7 +350,7 @@ mod tests {
 
     /// Its proposer was silent while the others waited for it, and went on taking writes.
     #[test]
-    fn a_cut_of_an_attempt_that_came_to_nothing_is_raised_above_what_was_written_since() {
+    fn retried_flush_raises_its_cut() {
         let base = topology(3, 3);
         let stale = Change::Clear(7, 1);
         let accepted = || Some((Ballot { timestamp: 3, proposer: 1 }, stale.clone()));
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_moves_nothing_needs_a_majority() {
+    fn change_without_moves_needs_a_majority() {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
         let full = promised();
@@ -386,8 +389,9 @@ mod tests {
         assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
+    /// What is removed is all that those who promise have accepted.
     #[test]
-    fn what_is_removed_is_all_that_those_who_promise_have_accepted() {
+    fn flush_covers_all_that_promisers_accepted() {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
         assert_eq!(proposal.targets().len(), 3);
@@ -405,8 +409,9 @@ mod tests {
         assert_eq!(pressed.value.epoch, base.epoch + 1);
     }
 
+    /// Who does not answer may be as far ahead as clocks differ.
     #[test]
-    fn who_does_not_answer_may_be_as_far_ahead_as_clocks_differ() {
+    fn silent_member_may_lead_by_the_drift() {
         let at = |millis| Timestamp::from_wall(WallTime::from_millis(millis)).0;
         // The last removal lies ahead of the clocks: the silent member may have given later versions since.
         for (latest, cleared, cut) in [
@@ -426,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_has_accepted_comes_first() {
+    fn accepted_change_comes_first() {
         let base = topology(3, 3);
         let theirs = Change::Clear(5, 2);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
@@ -437,8 +442,9 @@ mod tests {
         assert_eq!(proposal.change, theirs);
     }
 
+    /// What cannot be done is not proposed whoever says that it was accepted.
     #[test]
-    fn what_cannot_be_done_is_not_proposed_whoever_says_that_it_was_accepted() {
+    fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);
         for found in [Change::Clear(0, 0), Change::Leave(99, false), Change::Join(member(2))] {
             let mut proposal = proposal(&base, &Change::Clear(7, 1));

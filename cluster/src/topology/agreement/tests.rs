@@ -42,7 +42,7 @@ fn join(number: u16) -> Request {
 }
 
 #[test]
-fn a_newer_topology_is_asked_for_until_it_is_there() {
+fn newer_topology_is_requested_until_it_arrives() {
     let own = net::own(1);
     let mut agreement = Agreement::new(own, None, 7, 1, Instant::ZERO).unwrap();
     outputs(&mut agreement);
@@ -66,7 +66,7 @@ fn a_newer_topology_is_asked_for_until_it_is_there() {
 }
 
 #[test]
-fn whoever_asks_for_promises_without_end_costs_a_bounded_amount() {
+fn endless_prepares_cost_a_bounded_amount() {
     let own = net::own(1);
     let mut agreement = Agreement::new(own, None, 7, 1, Instant::ZERO).unwrap();
     outputs(&mut agreement);
@@ -102,7 +102,7 @@ fn whoever_asks_for_promises_without_end_costs_a_bounded_amount() {
 
 /// It asks the others first, as one of them may have a newer topology.
 #[test]
-fn the_only_member_that_has_moved_agrees_with_itself_where_it_is() {
+fn lone_moved_member_agrees_on_its_address() {
     let mut before = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     let kept = outputs(&mut before).into_iter().find_map(|it| match it {
         AgreementOutput::Keep(bytes) => Some(bytes),
@@ -148,7 +148,7 @@ const LATE: Ballot = Ballot { timestamp: 6, proposer: 1 };
 /// The proposer has gone. The freeze of the member that has accepted its change ends again and
 /// again while that member's own attempt is under way.
 #[test]
-fn who_brings_to_its_end_what_it_has_accepted_is_not_due_all_the_time() {
+fn finishing_an_accepted_change_does_not_spin() {
     let (mut agreement, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     agreement.handle(now, wall, Input::Request(Via(2), prepare(&base, EARLY)));
@@ -173,7 +173,7 @@ fn who_brings_to_its_end_what_it_has_accepted_is_not_due_all_the_time() {
 
 /// A slow core reports its data as it was before writes were taken again.
 #[test]
-fn a_survey_is_worth_nothing_once_its_freeze_is_over() {
+fn survey_expires_with_its_freeze() {
     let (mut agreement, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     agreement.handle(now, wall, Input::Request(Via(2), prepare(&base, EARLY)));
@@ -194,7 +194,7 @@ fn a_survey_is_worth_nothing_once_its_freeze_is_over() {
 
 /// The newcomer was a node alone, or its directory was restored.
 #[test]
-fn a_newcomer_that_holds_keys_is_not_let_in_and_stops_nobody() {
+fn newcomer_with_keys_is_refused_harmlessly() {
     let mut net = Net::of(3);
     let newcomer = member(4).address;
     net.full.push(newcomer);
@@ -222,7 +222,7 @@ fn a_newcomer_that_holds_keys_is_not_let_in_and_stops_nobody() {
 /// The admitting member relies on the newcomer's word that it is empty, so that must still hold
 /// when it is asked to accept.
 #[test]
-fn a_newcomer_accepts_its_admission_only_while_it_holds_nothing() {
+fn newcomer_accepts_admission_only_while_empty() {
     let base = crate::topology::tests::topology(2, 3);
     for is_empty in [true, false] {
         let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
@@ -284,8 +284,9 @@ fn run(
     }
 }
 
+/// The first node forms a cluster once it has listened for one.
 #[test]
-fn the_first_node_forms_a_cluster_once_it_has_listened_for_one() {
+fn first_node_listens_before_forming_a_cluster() {
     let (mut agreement, _) = perhaps_first();
     let start = Instant::ZERO + Duration::from_secs(3);
     let (seen, formed_at) = run(&mut agreement, (start, start + Duration::from_secs(10)));
@@ -301,7 +302,7 @@ fn the_first_node_forms_a_cluster_once_it_has_listened_for_one() {
 }
 
 #[test]
-fn a_cluster_is_formed_as_its_first_node_was_told() {
+fn cluster_takes_its_first_nodes_settings() {
     let own = Own { copies_min: 2, ..net::own(1) };
     let agreement = Agreement::new(own, None, 7, 1, Instant::ZERO).unwrap();
     let first = Topology { copies_min: 2, ..Topology::first(7, [7; 16], 3, member(1)) };
@@ -309,8 +310,9 @@ fn a_cluster_is_formed_as_its_first_node_was_told() {
     assert_eq!(kept_token_secret(&kept_of(&first)), Some([7; 16]));
 }
 
+/// Who is told to form a cluster does so at once and who joins one never.
 #[test]
-fn who_is_told_to_form_a_cluster_does_so_at_once_and_who_joins_one_never() {
+fn founder_forms_at_once_and_joiner_never() {
     let agreement = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     assert_eq!(agreement.current().map(|it| it.epoch), Some(1));
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
@@ -321,7 +323,7 @@ fn who_is_told_to_form_a_cluster_does_so_at_once_and_who_joins_one_never() {
 /// The node lost its directory, and the same command started it again: the other members still
 /// probe or dial it.
 #[test]
-fn who_hears_of_a_live_cluster_forms_none_and_asks_to_be_let_into_that_one() {
+fn live_cluster_is_joined_instead_of_formed() {
     let (mut agreement, wall) = perhaps_first();
     let now = Instant::ZERO + Duration::from_millis(1_400);
     let (_, had_at) = run(&mut agreement, (Instant::ZERO, now));
@@ -351,7 +353,7 @@ fn who_hears_of_a_live_cluster_forms_none_and_asks_to_be_let_into_that_one() {
 }
 
 #[test]
-fn a_pause_of_the_process_is_no_listening() {
+fn pause_of_the_process_is_no_listening() {
     let (mut agreement, wall) = perhaps_first();
     let mut now = Instant::ZERO;
     for _ in 0..LOOK_COUNT {
@@ -365,7 +367,7 @@ fn a_pause_of_the_process_is_no_listening() {
 
 /// A newcomer without a topology is not a cluster.
 #[test]
-fn others_who_have_no_cluster_either_keep_nobody_from_forming_one() {
+fn other_loners_do_not_prevent_forming() {
     let (mut agreement, wall) = perhaps_first();
     agreement.handle(Instant::ZERO, wall, Input::Heard(member(2).address, Epoch(0)));
     agreement.handle(Instant::ZERO, wall, Input::Request(Via(1), join(2)));
@@ -378,7 +380,7 @@ fn others_who_have_no_cluster_either_keep_nobody_from_forming_one() {
 
 /// A node that is no member names the members.
 #[test]
-fn a_node_that_is_no_member_sends_newcomers_to_those_who_are() {
+fn nonmember_redirects_newcomers_to_members() {
     let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
     let wall = WallTime::EPOCH;
     run(&mut agreement, (Instant::ZERO, Instant::ZERO + ASK));
@@ -394,7 +396,7 @@ fn a_node_that_is_no_member_sends_newcomers_to_those_who_are() {
 
 /// A ballot without room above it would end the proposer with an overflow, and all votes for ever.
 #[test]
-fn a_ballot_that_leaves_no_room_above_it_is_no_message() {
+fn exhausted_ballot_is_malformed() {
     let base = crate::topology::tests::topology(2, 3);
     let room = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
     for (ballot, is_valid) in [(room, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)] {
@@ -416,7 +418,7 @@ fn a_ballot_that_leaves_no_room_above_it_is_no_message() {
 
 /// One epoch never has two decided topologies: a message about another one is forged.
 #[test]
-fn nothing_is_promised_or_accepted_on_another_base_than_the_one_that_holds() {
+fn votes_need_the_current_base() {
     let (mut agreement, base) = second_of_two();
     let forged = Topology { replica_count: 1, ..base.clone() };
     let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, REMOVAL)];
@@ -429,7 +431,7 @@ fn nothing_is_promised_or_accepted_on_another_base_than_the_one_that_holds() {
 
 /// The member was away during a change, or a message was lost.
 #[test]
-fn who_lacks_what_holds_is_told_the_changes_since_and_votes_in_the_same_attempt() {
+fn lagging_voter_catches_up_within_the_attempt() {
     let (mut agreement, base) = second_of_two();
     let wall = WallTime::EPOCH;
     let join = Change::Join(member(3));
@@ -449,7 +451,7 @@ fn who_lacks_what_holds_is_told_the_changes_since_and_votes_in_the_same_attempt(
 
 /// The proposer sends missing changes once, so a node that cannot install them costs no more.
 #[test]
-fn who_lacks_what_holds_again_and_again_is_told_once() {
+fn lagging_voter_is_updated_once() {
     let mut net = Net::of(3);
     let second = member(2).address;
     let base = net.node(1).current().unwrap().clone();
@@ -465,8 +467,9 @@ fn who_lacks_what_holds_again_and_again_is_told_once() {
     assert_eq!(**told, base);
 }
 
+/// Changes that do not lead to what was decided are asked for as a whole.
 #[test]
-fn changes_that_do_not_lead_to_what_was_decided_are_asked_for_as_a_whole() {
+fn mismatched_changes_fetch_the_whole_topology() {
     let (mut agreement, base) = second_of_two();
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let latest = Stamp { epoch: base.epoch + 1, hash: 1 };
@@ -482,7 +485,7 @@ fn changes_that_do_not_lead_to_what_was_decided_are_asked_for_as_a_whole() {
 /// The node joined by another member's proposal, and left before this member's own wish to admit it
 /// was proposed.
 #[test]
-fn who_has_left_is_not_let_in_by_what_was_wanted_before() {
+fn stale_join_readmits_no_departed_member() {
     let mut net = Net::of(3);
     let (fourth, via) = (member(4), Via(u64::MAX - 1));
     let replaces = String::new();
@@ -514,7 +517,7 @@ fn wanted(agreement: &Agreement) -> Vec<&Change> {
 
 /// A core repeats its reports until the other members know them.
 #[test]
-fn what_a_node_says_of_its_copies_is_wanted_once() {
+fn report_on_copies_is_requested_once() {
     let mut net = Net::of(3);
     let (second, id) = (member(2).address, member(2).id);
     // The node has a new store.
@@ -555,7 +558,7 @@ fn what_a_node_says_of_its_copies_is_wanted_once() {
 
 /// A newcomer that replaces a member gets the places of that member on the ring.
 #[test]
-fn who_has_taken_the_place_of_another_is_what_the_topology_says() {
+fn replacement_follows_the_topology() {
     let base = crate::topology::tests::topology(2, 3);
     let replaces = Change::Replace(member(3), member(2).id);
     let topology = base.after(&replaces).unwrap().unwrap();
@@ -567,7 +570,7 @@ fn who_has_taken_the_place_of_another_is_what_the_topology_says() {
 
 /// The node has heard of the cluster without asking to join it.
 #[test]
-fn a_newcomer_that_holds_keys_says_why_it_takes_in_no_topology() {
+fn newcomer_with_keys_explains_its_refusal() {
     let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let full = Survey { is_empty: false, latest: 0 };
@@ -603,7 +606,7 @@ fn asked(agreement: &mut Agreement, count: usize) -> Vec<(SocketAddr, Request)> 
 
 /// The first one may be the one that does not answer.
 #[test]
-fn those_who_can_let_a_node_in_or_know_more_are_asked_in_turn() {
+fn sources_of_admission_are_asked_in_turn() {
     let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
     let own = Own { seeds: seeds.clone(), ..net::own(9) };
     let mut newcomer = Agreement::new(own, None, 7, 1, Instant::ZERO).unwrap();
@@ -624,7 +627,7 @@ fn those_who_can_let_a_node_in_or_know_more_are_asked_in_turn() {
 
 /// So a removed member is not admitted as a newcomer by mistake.
 #[test]
-fn a_member_with_another_store_says_which_member_it_is() {
+fn member_with_another_store_identifies_itself() {
     let (mut agreement, _) = second_of_two();
     agreement.on_data_loss_suspected(Instant::ZERO, 77);
     let (_, request) = asked(&mut agreement, 1).remove(0);
@@ -632,8 +635,9 @@ fn a_member_with_another_store_says_which_member_it_is() {
     assert_eq!(told, Member { node: 2, store: 77, ..member(2) });
 }
 
+/// Who holds keys is told whether it was a member and who is let in is wanted once.
 #[test]
-fn who_holds_keys_is_told_whether_it_was_a_member_and_who_is_let_in_is_wanted_once() {
+fn join_answers_key_holders_and_queues_once() {
     let (mut agreement, base) = second_of_two();
     let mut ask = |cluster, is_empty| {
         let replaces = String::new();

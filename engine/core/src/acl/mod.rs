@@ -220,8 +220,9 @@ mod tests {
         assert!(user.describe().ends_with(rules));
     }
 
+    /// What a user is described by makes the same one.
     #[test]
-    fn what_a_user_is_described_by_makes_the_same_one() {
+    fn user_description_round_trips() {
         for rules in [
             "on >secret ~a* %R~b* +@all -@admin +config|get",
             "on +get ~x (+set ~b*) ( ) (+append +hget %W~a*)",

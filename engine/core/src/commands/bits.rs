@@ -539,8 +539,9 @@ fn reply_numbers(call: &mut KeyCall<'_, '_>, numbers: &[Option<i64>]) {
 mod tests {
     use super::*;
 
+    /// Fields of any width and place keep their numbers and their neighbours.
     #[test]
-    fn fields_of_any_width_and_place_keep_their_numbers_and_their_neighbours() {
+    fn bit_fields_keep_values_and_neighbours() {
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..20_000 {
             let is_signed = rng.bool();
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_field_cannot_hold_wraps_stops_or_fails() {
+    fn overflow_wraps_saturates_or_fails() {
         let field = Field { is_signed: true, bits: 8, offset: 0 };
         assert_eq!(field.fit(128, Overflow::Wrap), Some(-128));
         assert_eq!(field.fit(-129, Overflow::Saturate), Some(-128));

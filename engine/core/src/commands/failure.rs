@@ -96,8 +96,9 @@ mod tests {
     use super::*;
     use crate::error::Outcome;
 
+    /// A client hears unknown of what may have been done and of nothing else.
     #[test]
-    fn a_client_hears_unknown_of_what_may_have_been_done_and_of_nothing_else() {
+    fn unknown_is_sent_only_for_possible_effects() {
         let refusal = Refusal::NoMajority;
         let errors = [
             Error::TopologyRefused { refusal },

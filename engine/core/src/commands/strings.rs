@@ -413,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_cut_like_redis_cuts_it() {
+    fn range_is_cut_like_redis_cuts_it() {
         let value = b"This is a string";
         let cases: [(i64, i64, &[u8]); 9] = [
             (0, 3, b"This"),

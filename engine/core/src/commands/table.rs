@@ -557,8 +557,9 @@ pub fn place_of(command: &Command) -> usize {
 mod tests {
     use super::*;
 
+    /// Every command is found by its name in any case.
     #[test]
-    fn every_command_is_found_by_its_name_in_any_case() {
+    fn command_lookup_ignores_case() {
         for command in ALL {
             let mut words = command.name.split('|').map(str::to_ascii_uppercase);
             let (name, subcommand) = (words.next().unwrap(), words.next());
@@ -568,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_command_is_not_found() {
+    fn unknown_command_is_not_found() {
         for name in ["", "g", "get ", "get\0", "getx", "client|id", "averyveryverylongname"] {
             assert!(find(name.as_bytes()).is_none(), "{name}");
         }

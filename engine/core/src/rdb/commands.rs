@@ -111,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_read_ends(bytes in prop::collection::vec(any::<u8>(), 0..500)) {
+        fn reader_ends_on_any_input(bytes in prop::collection::vec(any::<u8>(), 0..500)) {
             let file = [&b"*2\r\n$1\r\na\r\n"[..], &bytes].concat();
             prop_assert!(Commands::new(&file[..]).count() <= bytes.len() + 1);
         }

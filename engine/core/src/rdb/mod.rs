@@ -540,7 +540,7 @@ mod tests {
     const HELLO: &[u8] = b"\x00\x05hello\x0a\x00";
 
     #[test]
-    fn a_string_is_told_as_redis_tells_it() {
+    fn string_is_told_as_redis_tells_it() {
         let mut theirs = HELLO.to_vec();
         theirs.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
         assert_eq!(restore(&theirs, 9), Ok(b"hello".to_vec()));
@@ -629,12 +629,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_dumped_is_restored(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
+        fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
             prop_assert_eq!(restore(&dump(&value), 20_000), Ok(value));
         }
 
         #[test]
-        fn whatever_is_read_ends(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
+        fn reader_ends_on_any_input(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
             let file = [&b"REDIS0011"[..], &bytes].concat();
             let count = Entries::new(&file[..]).unwrap().count();
             prop_assert!(count <= bytes.len() + 1);

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn written_file_is_read_back() {
         let long = vec![b'v'; 70_000];
         let keys: [(&[u8], &[u8], Option<u64>); 3] =
             [(b"a", b"", None), (b"b", &long, Some(4_102_444_800_000)), (&long, b"v", None)];

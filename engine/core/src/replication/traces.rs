@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_after_the_outcome_is_still_timed() {
+    fn answer_after_the_outcome_is_still_timed() {
         let mut traces = Traces::default();
         traces.set_sample(1);
         traces.begin(at(0), Part::Whole(OpId(7)), "set", b"k");
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_choose_the_same_keys_and_hold_a_bounded_number() {
+    fn nodes_choose_same_keys_and_hold_bounded_number() {
         let chosen = |one_in: u64| {
             let mut traces = Traces::default();
             traces.set_sample(one_in);

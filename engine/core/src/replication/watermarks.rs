@@ -335,8 +335,9 @@ mod tests {
         watermarks
     }
 
+    /// A store with less than a peer remembers is not what it was.
     #[test]
-    fn a_store_with_less_than_a_peer_remembers_is_not_what_it_was() {
+    fn store_below_its_watermark_is_suspect() {
         for (mark, is_failed) in [(5, false), (6, true)] {
             let mut watermarks = asking();
             watermarks.on_store(Some(1));
@@ -347,7 +348,7 @@ mod tests {
 
     /// Seed 0x484837: the node filled its stores, and then all over again.
     #[test]
-    fn what_is_remembered_of_a_store_before_is_not_held_against_this_one() {
+    fn predecessors_watermark_spares_a_new_store() {
         let mut watermarks = asking();
         watermarks.on_store(Some(2));
         watermarks.on_recalled(PEER, request_of(0), version(6));

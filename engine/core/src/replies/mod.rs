@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failed_part_is_the_reply() {
+    fn first_failed_part_is_the_reply() {
         let mut replies = Replies::default();
         let sequence = wait(&mut replies, Gather::Done, 3, false);
         replies.deliver(sequence, Part::Reply, b"");
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_given_up_is_an_error_in_its_place() {
+    fn reply_given_up_is_error_in_its_place() {
         let mut replies = Replies::default();
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_reply_holds_back_what_follows_it() {
+    fn held_reply_holds_back_what_follows_it() {
         let mut replies = Replies::default();
         replies.buffer().extend_from_slice(b"a");
         held(&mut replies, "b", 1);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_reply_behind_one_of_another_core_stays_held() {
+    fn held_reply_behind_forwarded_one_stays_held() {
         let mut replies = Replies::default();
         replies.buffer().extend_from_slice(b"a");
         let sequence = wait(&mut replies, Gather::One, 1, false);
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn each_held_reply_becomes_an_error_when_the_log_has_failed() {
+    fn failed_log_turns_held_replies_into_errors() {
         let mut replies = Replies::default();
         held(&mut replies, "+OK\r\n", 1);
         replies.buffer().extend_from_slice(b"+PONG\r\n");
@@ -566,8 +566,9 @@ mod tests {
         assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
     }
 
+    /// A reply in pieces leaves in its place and is not copied.
     #[test]
-    fn a_reply_in_pieces_leaves_in_its_place_and_is_not_copied() {
+    fn reply_pieces_leave_in_order_uncopied() {
         let mut replies = Replies::default();
         replies.buffer().extend_from_slice(b"a");
         let sequence = wait(&mut replies, Gather::One, 1, false);
@@ -622,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_muted_reply_is_nothing() {
+    fn muted_reply_is_nothing() {
         let mut replies = Replies::default();
         let sequence = wait(&mut replies, Gather::One, 1, true);
         assert!(replies.deliver(sequence, Part::Reply, b"+OK\r\n").is_some());

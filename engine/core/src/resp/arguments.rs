@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cleared_list_gives_back_what_a_huge_request_needed() {
+    fn cleared_list_gives_back_what_huge_request_needed() {
         let mut arguments = Arguments::new();
         (0..100_000).for_each(|at| arguments.push_range(at, 1));
         arguments.clear();

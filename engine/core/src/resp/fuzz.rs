@@ -26,7 +26,7 @@ fn parse(stream: &[u8], piece: usize) -> Outcome {
 }
 
 #[test]
-fn fuzz_requests_do_not_depend_on_how_they_arrive() {
+fn fuzz_requests_are_independent_of_fragmentation() {
     let rows = bolero::check!().with_iterations(4_000).with_max_len(300);
     rows.for_each(|bytes: &[u8]| {
         let Some((piece, stream)) = bytes.split_first() else { return };
@@ -36,7 +36,7 @@ fn fuzz_requests_do_not_depend_on_how_they_arrive() {
 }
 
 #[test]
-fn fuzz_replies_do_not_depend_on_how_they_arrive() {
+fn fuzz_replies_are_independent_of_fragmentation() {
     let rows = bolero::check!().with_iterations(4_000).with_max_len(300);
     rows.for_each(|bytes: &[u8]| {
         let whole = scan_reply(bytes);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_read_as_strictly_as_redis_reads_them() {
+    fn integers_are_as_strict_as_in_redis() {
         for (text, value) in [
             ("0", Some(0)),
             ("7", Some(7)),
@@ -97,8 +97,9 @@ mod tests {
         }
     }
 
+    /// Short bulk headers with anything unusual are left to the long way.
     #[test]
-    fn short_bulk_headers_with_anything_unusual_are_left_to_the_long_way() {
+    fn unusual_bulk_headers_take_the_slow_path() {
         for (text, found) in [
             ("$0\r\n", Some((4, 0))),
             ("$42\r\nrest", Some((5, 42))),
@@ -121,7 +122,7 @@ mod tests {
         }
 
         #[test]
-        fn every_header_is_its_kind_its_number_and_a_line_end(number in 0usize..2000) {
+        fn header_is_kind_number_and_line_end(number in 0usize..2000) {
             let mut out = Vec::new();
             write_header(&mut out, b'*', number);
             prop_assert_eq!(out, format!("*{number}\r\n").into_bytes());

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_must_be_closed_and_followed_by_a_blank() {
+    fn quotes_must_be_closed_and_followed_by_blank() {
         for line in [
             &br#"""#[..],
             b"'",

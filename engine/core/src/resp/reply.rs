@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_version_says_new_types_as_redis_does() {
+    fn old_version_says_new_types_as_redis_does() {
         for (written, resp2, resp3) in [
             (both(|it| it.null()), "$-1\r\n", "_\r\n"),
             (both(|it| it.null_array()), "*-1\r\n", "_\r\n"),

@@ -583,7 +583,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_canonical_form_of_an_integer_is_one() {
+    fn only_canonical_form_of_integer_is_one() {
         let good: [(&[u8], i64); 5] = [
             (b"0", 0),
             (b"-1", -1),

@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_is_one() {
+    fn store_is_one() {
         gridkv::storage::contract::check(&|options| {
             Box::new(Counted::new(options, Arc::default()))
         });
     }
 
     #[test]
-    fn the_transport_is_one() {
+    fn transport_is_one() {
         let transport = Transport::new(Encryption::Optional, local_sockets::open);
         gridkv::transport::contract::check(&transport);
     }

@@ -405,8 +405,9 @@ pub(super) fn debug_sleep(call: TaskCall) -> Task {
 mod tests {
     use super::*;
 
+    /// Every setting that can be changed can be read.
     #[test]
-    fn every_setting_that_can_be_changed_can_be_read() {
+    fn changeable_settings_are_readable() {
         let readable = redis_settings(&Config::default(), None);
         for name in ["maxmemory", "maxmemory-policy", "maxclients", "timeout", "requirepass"] {
             assert!(readable.iter().any(|(known, _)| *known == name), "{name}");

@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_common_subsequence_of_redis_own_example_is_found() {
+    fn common_subsequence_of_redis_own_example_is_found() {
         let (a, b) = (b"ohmytext", b"mynewtext");
         let table = futures_lite::future::block_on(lcs_table(a, b));
         assert_eq!(table.last(), Some(&6));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_common_is_nothing() {
+    fn lcs_of_disjoint_values_is_empty() {
         let table = futures_lite::future::block_on(lcs_table(b"abc", b""));
         assert_eq!(lcs_walk(&table, b"abc", b""), (Vec::new(), Vec::new()));
     }

@@ -251,8 +251,9 @@ mod tests {
         work
     }
 
+    /// Zeros are written a piece at a time up to the end.
     #[test]
-    fn zeros_are_written_a_piece_at_a_time_up_to_the_end() {
+    fn zeros_are_written_piece_by_piece() {
         let bytes = 2 * ZEROS_BYTES + 4096;
         let mut it = creation(bytes, true);
         let open = opened(&mut it);
@@ -273,8 +274,9 @@ mod tests {
         assert!(matches!(it.on_ended(work, Ok(())), CreationProgress::Made(_)));
     }
 
+    /// A file that does not fit is removed for good and the failure told.
     #[test]
-    fn a_file_that_does_not_fit_is_removed_for_good_and_the_failure_told() {
+    fn file_without_room_is_removed_and_reported() {
         let mut it = creation(4096, false);
         let open = opened(&mut it);
         let work = next(it.on_ended(open, Ok(())));
@@ -289,8 +291,9 @@ mod tests {
         assert_eq!(Errno::from_io_error(&error), Some(Errno::NOSPC));
     }
 
+    /// A file whose name cannot be cleared is not made and the one there not touched.
     #[test]
-    fn a_file_whose_name_cannot_be_cleared_is_not_made_and_the_one_there_not_touched() {
+    fn creation_leaves_an_unremovable_file_alone() {
         let mut it = creation(4096, true);
         let clear = it.clear();
         let CreationProgress::Failed(error, None) = it.on_ended(clear, Err(Errno::BUSY.into()))
@@ -300,8 +303,9 @@ mod tests {
         assert_eq!(Errno::from_io_error(&error), Some(Errno::BUSY));
     }
 
+    /// Where direct io and reserving are refused the file is buffered and written.
     #[test]
-    fn where_direct_io_and_reserving_are_refused_the_file_is_buffered_and_written() {
+    fn creation_falls_back_to_buffered_writes() {
         let mut it = creation(4096, false);
         let clear = it.clear();
         let open = next(it.on_ended(clear, Ok(())));

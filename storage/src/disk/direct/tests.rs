@@ -12,7 +12,7 @@ fn open(directory: &Path, method: SyncMethod) -> DirectDisk {
 }
 
 #[test]
-fn the_direct_disk_is_a_disk() {
+fn direct_disk_is_a_disk() {
     for method in METHODS {
         let mut directories = Vec::new();
         contract::check(|| {
@@ -22,8 +22,9 @@ fn the_direct_disk_is_a_disk() {
     }
 }
 
+/// What was written is there when the directory is opened again.
 #[test]
-fn what_was_written_is_there_when_the_directory_is_opened_again() {
+fn writes_survive_reopening() {
     for method in METHODS {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("notes.txt"), "not a log").unwrap();
@@ -48,7 +49,7 @@ fn what_was_written_is_there_when_the_directory_is_opened_again() {
 }
 
 #[test]
-fn a_file_that_does_not_fit_leaves_nothing_behind() {
+fn file_that_does_not_fit_leaves_nothing_behind() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = open(directory.path(), SyncMethod::Dsync);
     let too_much = Op::Create { file: FILE, bytes: 1 << 60, is_written: true };
@@ -58,8 +59,9 @@ fn a_file_that_does_not_fit_leaves_nothing_behind() {
     done(&mut disk, create(1, false));
 }
 
+/// The space of a removed file is given back in steps.
 #[test]
-fn the_space_of_a_removed_file_is_given_back_in_steps() {
+fn removed_file_is_freed_in_steps() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
     done(&mut disk, create(64, true));
@@ -93,7 +95,7 @@ fn the_space_of_a_removed_file_is_given_back_in_steps() {
 
 /// A snapshot has files of the log under names of its own.
 #[test]
-fn a_removed_file_stays_whole_under_its_other_name() {
+fn removed_file_stays_whole_under_its_other_name() {
     let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
     done(&mut disk, create(64, true));
@@ -109,7 +111,7 @@ fn a_removed_file_stays_whole_under_its_other_name() {
 }
 
 #[test]
-fn two_disks_of_one_port_hear_of_their_own_operations_only() {
+fn disks_on_one_port_get_own_completions() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let port = IoPort::new();
     let mut disks = directories
@@ -129,7 +131,7 @@ fn two_disks_of_one_port_hear_of_their_own_operations_only() {
 }
 
 #[test]
-fn a_disk_dropped_with_operations_under_way_leaves_the_port_usable() {
+fn dropped_busy_disk_leaves_the_port_usable() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let port = IoPort::new();
     let open = |index: usize| {
@@ -151,7 +153,7 @@ fn a_disk_dropped_with_operations_under_way_leaves_the_port_usable() {
 }
 
 #[test]
-fn a_missing_directory_is_refused_by_name() {
+fn missing_directory_is_refused_by_name() {
     let error = DirectDisk::open(Path::new("/nowhere/at/all"), IoPort::new(), SyncMethod::Dsync)
         .map(drop)
         .unwrap_err();
@@ -159,8 +161,9 @@ fn a_missing_directory_is_refused_by_name() {
     assert!(error.to_string().contains("/nowhere/at/all"));
 }
 
+/// A file made anew leaves the one alone that a snapshot has.
 #[test]
-fn a_file_made_anew_leaves_the_one_alone_that_a_snapshot_has() {
+fn recreated_file_spares_the_snapshots_link() {
     for method in METHODS {
         let directory = tempfile::tempdir().unwrap();
         let mut disk = open(directory.path(), method);

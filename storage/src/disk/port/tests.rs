@@ -42,8 +42,9 @@ impl World {
     }
 }
 
+/// A ring of the callers carries out what the port hands out.
 #[test]
-fn a_ring_of_the_callers_carries_out_what_the_port_hands_out() {
+fn callers_ring_runs_the_ports_operations() {
     let world = World::new();
     let mut buffer = zeroed(8192);
     buffer.fill(7);
@@ -71,8 +72,9 @@ fn a_ring_of_the_callers_carries_out_what_the_port_hands_out() {
     assert_eq!(bytes, [7; 8192]);
 }
 
+/// What was done in part goes on where a sector begins.
 #[test]
-fn what_was_done_in_part_goes_on_where_a_sector_begins() {
+fn short_transfer_resumes_at_a_sector() {
     let world = World::new();
     world.start(1, world.write(8192, None));
     let first = world.next();
@@ -98,7 +100,7 @@ fn interruptions_are_tried_again_and_failures_are_not() {
 }
 
 #[test]
-fn a_sync_that_fails_behind_its_write_fails_the_write() {
+fn sync_that_fails_behind_its_write_fails_write() {
     let world = World::new();
     world.start(1, world.write(4096, Some(SyncMethod::Fdatasync)));
     let token = world.next().token;
@@ -110,7 +112,7 @@ fn a_sync_that_fails_behind_its_write_fails_the_write() {
 }
 
 #[test]
-fn nothing_moved_is_an_end_and_not_a_loop() {
+fn empty_transfer_ends_the_operation() {
     let world = World::new();
     world.start(1, world.read(4096));
     let token = world.next().token;
@@ -123,7 +125,7 @@ fn nothing_moved_is_an_end_and_not_a_loop() {
 }
 
 #[test]
-fn a_dropped_port_frees_nothing_that_the_kernel_may_use() {
+fn dropped_port_frees_nothing_that_kernel_may_use() {
     let world = World::new();
     world.start(1, world.read(4096));
     world.start(2, world.read(4096));
@@ -135,7 +137,7 @@ fn a_dropped_port_frees_nothing_that_the_kernel_may_use() {
 
 #[test]
 #[should_panic(expected = "an operation ends once")]
-fn a_token_is_told_of_once() {
+fn token_is_told_of_once() {
     let world = World::new();
     world.start(1, world.read(4096));
     let token = world.next().token;
@@ -147,7 +149,7 @@ fn a_token_is_told_of_once() {
 }
 
 #[test]
-fn more_work_than_the_ports_ring_holds_is_carried_out() {
+fn port_takes_more_work_than_its_ring() {
     let world = World::new();
     for tag in 0..500 {
         world.start(tag, world.read(4096));

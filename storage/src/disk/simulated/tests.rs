@@ -60,7 +60,7 @@ fn firsts(disk: &SimulatedDisk) -> Vec<u8> {
 }
 
 #[test]
-fn operations_end_after_some_polls_and_in_any_order() {
+fn operations_complete_in_any_order() {
     let mut orders = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
@@ -93,7 +93,7 @@ fn waiting_for_nothing_is_refused() {
 }
 
 #[test]
-fn a_read_sees_the_writes_that_ended_before() {
+fn read_sees_the_writes_that_ended_before() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
         done(&mut disk, write(1, filled(2, 7), false));
@@ -107,8 +107,9 @@ fn a_read_sees_the_writes_that_ended_before() {
     }
 }
 
+/// A read may see some blocks of a write under way.
 #[test]
-fn a_read_may_see_some_blocks_of_a_write_under_way() {
+fn read_may_see_a_partial_write() {
     let mut seen = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
@@ -120,8 +121,9 @@ fn a_read_may_see_some_blocks_of_a_write_under_way() {
     assert_eq!(seen, BTreeSet::from([(0, 0), (0, 5), (5, 0), (5, 5)]));
 }
 
+/// A write that has ended but was not synced is kept lost or torn by blocks.
 #[test]
-fn a_write_that_has_ended_but_was_not_synced_is_kept_lost_or_torn_by_blocks() {
+fn unsynced_write_is_kept_lost_or_torn() {
     let (mut kept, mut lost, mut torn) = (0, 0, 0);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
@@ -146,8 +148,9 @@ fn a_write_that_has_ended_but_was_not_synced_is_kept_lost_or_torn_by_blocks() {
     assert!(torn > 100);
 }
 
+/// A block written twice may come back as of either write.
 #[test]
-fn a_block_written_twice_may_come_back_as_of_either_write() {
+fn rewritten_block_may_show_either_write() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
@@ -163,7 +166,7 @@ fn a_block_written_twice_may_come_back_as_of_either_write() {
 }
 
 #[test]
-fn a_sync_makes_durable_what_had_ended_before_it_started() {
+fn sync_covers_writes_completed_before_it() {
     let mut later_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
@@ -184,8 +187,9 @@ fn a_sync_makes_durable_what_had_ended_before_it_started() {
     assert!(later_was_lost);
 }
 
+/// A sync keeps the version that it covers when the block is written again meanwhile.
 #[test]
-fn a_sync_keeps_the_version_that_it_covers_when_the_block_is_written_again_meanwhile() {
+fn sync_keeps_its_version_of_rewritten_block() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
@@ -202,7 +206,7 @@ fn a_sync_keeps_the_version_that_it_covers_when_the_block_is_written_again_meanw
 }
 
 #[test]
-fn a_durable_write_makes_itself_durable_and_nothing_else() {
+fn durable_write_makes_itself_durable_and_nothing_else() {
     let mut neighbour_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
@@ -216,7 +220,7 @@ fn a_durable_write_makes_itself_durable_and_nothing_else() {
 }
 
 #[test]
-fn a_crash_tears_writes_under_way_by_sectors() {
+fn crash_tears_writes_under_way_by_sectors() {
     let mut mixed = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
@@ -233,7 +237,7 @@ fn a_crash_tears_writes_under_way_by_sectors() {
 }
 
 #[test]
-fn what_was_under_way_in_a_crash_never_ends() {
+fn crash_drops_operations_under_way() {
     let mut disk = disk(3, 1);
     let mut store = disk.clone();
     store.start(write(0, filled(1, 9), true));
@@ -255,8 +259,9 @@ fn what_was_under_way_in_a_crash_never_ends() {
     assert_eq!(firsts(&disk), [4]);
 }
 
+/// A file under construction may be absent short or there after a crash.
 #[test]
-fn a_file_under_construction_may_be_absent_short_or_there_after_a_crash() {
+fn crash_leaves_new_file_absent_short_or_whole() {
     let mut lengths = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = SimulatedDisk::new(seed, Faults::NONE);
@@ -269,8 +274,9 @@ fn a_file_under_construction_may_be_absent_short_or_there_after_a_crash() {
     assert_eq!(lengths, BTreeSet::from([None, Some(0), Some(BLOCK), Some(2 * BLOCK)]));
 }
 
+/// A file being removed may be there after a crash and one removed is not.
 #[test]
-fn a_file_being_removed_may_be_there_after_a_crash_and_one_removed_is_not() {
+fn crash_undoes_only_unfinished_removals() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
@@ -286,8 +292,9 @@ fn a_file_being_removed_may_be_there_after_a_crash_and_one_removed_is_not() {
     assert_eq!(outcomes, BTreeSet::from([0, 1]));
 }
 
+/// A file made in place of another is empty and durable.
 #[test]
-fn a_file_made_in_place_of_another_is_empty_and_durable() {
+fn replaced_file_is_empty_and_durable() {
     let mut disk = disk(5, 1);
     done(&mut disk, write(0, filled(1, 9), true));
     done(&mut disk, create(3));
@@ -297,7 +304,7 @@ fn a_file_made_in_place_of_another_is_empty_and_durable() {
 }
 
 #[test]
-fn operations_on_a_file_that_is_not_there_are_refused() {
+fn operations_on_a_missing_file_fail() {
     let mut disk = SimulatedDisk::new(1, Faults::NONE);
     for op in [read(0, 1), write(0, filled(1, 1), false), SYNC, DELETE] {
         assert_eq!(error_of(&run(&mut disk, op)), Some(libc::ENOENT));
@@ -317,8 +324,9 @@ fn operations_on_a_file_that_is_not_there_are_refused() {
     }
 }
 
+/// A read that began before its file was removed is answered.
 #[test]
-fn a_read_that_began_before_its_file_was_removed_is_answered() {
+fn read_outlives_removal_of_its_file() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
         done(&mut disk, write(0, filled(1, 6), false));
@@ -333,8 +341,9 @@ fn a_read_that_began_before_its_file_was_removed_is_answered() {
     }
 }
 
+/// What a failed sync has forgotten is read and not brought back by the next sync.
 #[test]
-fn what_a_failed_sync_has_forgotten_is_read_and_not_brought_back_by_the_next_sync() {
+fn failed_sync_loses_its_blocks_for_good() {
     let mut lost = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
@@ -355,7 +364,7 @@ fn what_a_failed_sync_has_forgotten_is_read_and_not_brought_back_by_the_next_syn
 }
 
 #[test]
-fn a_failed_write_may_be_there_in_any_part() {
+fn failed_write_may_be_there_in_any_part() {
     let faults = [
         Faults { write_failure: 1.0, ..Faults::NONE },
         Faults { sync_failure: 1.0, ..Faults::NONE },
@@ -386,8 +395,9 @@ fn reads_fail_when_told_to() {
     assert_eq!(disk.counts().failed_read_count, 2);
 }
 
+/// A file that does not fit is refused and not there.
 #[test]
-fn a_file_that_does_not_fit_is_refused_and_not_there() {
+fn file_without_room_is_refused() {
     let mut disk = disk(1, 2);
     disk.set_faults(Faults { capacity_bytes: Some(3 * BLOCK), ..Faults::NONE });
     let other = FileId(2);
@@ -400,7 +410,7 @@ fn a_file_that_does_not_fit_is_refused_and_not_there() {
 }
 
 #[test]
-fn a_slow_operation_takes_many_polls() {
+fn slow_operation_takes_many_polls() {
     let mut disk = disk(1, 1);
     disk.set_faults(Faults { slow_operation: 1.0, ..Faults::NONE });
     let mut poll_count_max = 0;
@@ -416,8 +426,9 @@ fn a_slow_operation_takes_many_polls() {
     assert_eq!(disk.counts().slow_count, 10);
 }
 
+/// A killed process leaves what was written durable or not.
 #[test]
-fn a_killed_process_leaves_what_was_written_durable_or_not() {
+fn killed_process_keeps_unsynced_writes() {
     let (mut under_way_seen, mut lost_later) = (false, false);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
@@ -435,7 +446,7 @@ fn a_killed_process_leaves_what_was_written_durable_or_not() {
 }
 
 #[test]
-fn damage_is_seen_by_reads_and_survives_a_crash() {
+fn damage_is_seen_by_reads_and_survives_crash() {
     let mut disk = disk(1, 2);
     done(&mut disk, write(0, filled(1, 0xf0), false));
     disk.flip_bit(FILE, 5, 0);
@@ -456,8 +467,9 @@ fn damage_is_seen_by_reads_and_survives_a_crash() {
     assert_eq!(SimulatedDisk::new(1, Faults::NONE).flip_random_bit(&mut Rng::with_seed(1)), None);
 }
 
+/// An image holds what is durable and begins the same disk again.
 #[test]
-fn an_image_holds_what_is_durable_and_begins_the_same_disk_again() {
+fn image_reproduces_the_durable_disk() {
     let mut disk = disk(1, 2);
     done(&mut disk, write(0, filled(1, 1), true));
     done(&mut disk, write(1, filled(1, 2), false));
@@ -503,7 +515,7 @@ fn story(seed: u64) -> (u64, Counts, Image) {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_is_the_same_run() {
     let first = story(42);
     assert_eq!(first, story(42));
     assert_ne!(first.0, story(43).0);
@@ -520,7 +532,7 @@ fn the_same_seed_is_the_same_run() {
 
 #[test]
 #[should_panic(expected = "nothing is under way on it")]
-fn a_file_is_not_made_while_it_is_read() {
+fn file_is_not_made_while_it_is_read() {
     let mut disk = disk(1, 1);
     disk.start(read(0, 1));
     disk.start(create(1));
@@ -528,12 +540,12 @@ fn a_file_is_not_made_while_it_is_read() {
 
 #[test]
 #[should_panic(expected = "does not make its file longer")]
-fn a_write_behind_the_end_is_the_callers_mistake() {
+fn write_behind_the_end_is_the_callers_mistake() {
     disk(1, 1).start(write(1, filled(1, 1), false));
 }
 
 #[test]
-fn the_simulated_disk_is_a_disk() {
+fn simulated_disk_is_a_disk() {
     for seed in 0..20 {
         crate::disk::contract::check(|| Box::new(SimulatedDisk::new(seed, Faults::NONE)));
     }

@@ -124,7 +124,7 @@ fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Indexed>, budget: usize)
 }
 
 #[test]
-fn the_index_does_what_a_map_does() {
+fn index_does_what_a_map_does() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
         let crowds = [Crowd::None, Crowd::HashTag, Crowd::Neighbours, Crowd::Mixed];
@@ -161,7 +161,7 @@ fn the_index_does_what_a_map_does() {
 }
 
 #[test]
-fn keys_of_one_hash_tag_cost_what_others_cost() {
+fn keys_of_one_tag_cost_no_more() {
     const COUNT: usize = 200_000;
     let [uniform, crowded] = [Crowd::None, Crowd::HashTag].map(|crowd| filled(COUNT, crowd));
     for index in [&uniform, &crowded] {
@@ -181,7 +181,7 @@ fn keys_of_one_hash_tag_cost_what_others_cost() {
 }
 
 #[test]
-fn a_new_key_grows_the_index_by_no_more_than_announced() {
+fn new_key_grows_the_index_as_announced() {
     for crowd in [Crowd::None, Crowd::HashTag] {
         let mut rng = Rng::with_seed(9);
         let (mut index, plain) = (Index::new(), plain(&mut rng));
@@ -197,8 +197,9 @@ fn a_new_key_grows_the_index_by_no_more_than_announced() {
     }
 }
 
+/// A search begins near its entry in a part of any depth.
 #[test]
-fn a_search_begins_near_its_entry_in_a_part_of_any_depth() {
+fn search_begins_near_its_entry() {
     for index in [Crowd::None, Crowd::HashTag].map(|crowd| filled(100_000, crowd)) {
         let (mut distance, mut count) = (0, 0);
         for part in index.parts.iter() {
@@ -213,8 +214,9 @@ fn a_search_begins_near_its_entry_in_a_part_of_any_depth() {
     }
 }
 
+/// A search finds where an entry is or would be however far from its guess.
 #[test]
-fn a_search_finds_where_an_entry_is_or_would_be_however_far_from_its_guess() {
+fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
     let plain = plain(&mut rng);
     for (crowd_len, other_len) in [(0, 5), (200, 30), (100, 100), (30, 200)] {
@@ -243,8 +245,9 @@ fn a_search_finds_where_an_entry_is_or_would_be_however_far_from_its_guess() {
     }
 }
 
+/// All entries are as likely to be drawn wherever they crowd.
 #[test]
-fn all_entries_are_as_likely_to_be_drawn_wherever_they_crowd() {
+fn draws_are_uniform_in_crowded_parts() {
     const DRAWS_PER_KEY: usize = 40;
     for (count, crowd) in [3, 200, 1_000, 20_000]
         .into_iter()
@@ -266,8 +269,9 @@ fn all_entries_are_as_likely_to_be_drawn_wherever_they_crowd() {
     }
 }
 
+/// A search for an entry goes round and gives up at its bound.
 #[test]
-fn a_search_for_an_entry_goes_round_and_gives_up_at_its_bound() {
+fn search_wraps_and_stops_at_its_bound() {
     let mut index = filled(3_000, Crowd::HashTag);
     let one = Ident { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
     let known = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
@@ -288,8 +292,9 @@ fn a_search_for_an_entry_goes_round_and_gives_up_at_its_bound() {
     assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
 }
 
+/// A damaged dump is refused or read as a sound index.
 #[test]
-fn a_damaged_dump_is_refused_or_read_as_a_sound_index() {
+fn damaged_dump_is_refused_or_sound() {
     let mut rng = Rng::with_seed(5);
     let mut index = Index::new();
     for _ in 0..3_000 {
@@ -324,7 +329,7 @@ fn part_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
 }
 
 #[test]
-fn parts_that_do_not_fit_together_are_no_dump() {
+fn inconsistent_parts_are_no_dump() {
     let read = |depths: &[u32]| {
         let bytes: Vec<u8> = depths.iter().flat_map(|depth| part_bytes(*depth, &[])).collect();
         let read = read_dump(&bytes, 100);
@@ -348,8 +353,9 @@ fn parts_that_do_not_fit_together_are_no_dump() {
     }
 }
 
+/// What was read of a dump is cleared without a look at it.
 #[test]
-fn what_was_read_of_a_dump_is_cleared_without_a_look_at_it() {
+fn partly_loaded_dump_is_cleared_unread() {
     let index = filled(10_000, Crowd::None);
     let mut read = read_dump(&dump(&index), 5_000).unwrap();
     assert_eq!(read.timestamp_max, Timestamp::ZERO);
@@ -371,8 +377,9 @@ fn what_was_read_of_a_dump_is_cleared_without_a_look_at_it() {
     assert_eq!(read.memory_bytes(), empty);
 }
 
+/// What is due is found once with a bounded number of looks.
 #[test]
-fn what_is_due_is_found_once_with_a_bounded_number_of_looks() {
+fn due_entries_are_found_once_and_cheaply() {
     let mut rng = Rng::with_seed(7);
     let (mut index, mut model) = (Index::new(), BTreeMap::new());
     for _ in 0..50_000 {
@@ -400,7 +407,7 @@ fn what_is_due_is_found_once_with_a_bounded_number_of_looks() {
 }
 
 #[test]
-fn an_entry_moves_only_from_where_it_is() {
+fn entry_moves_only_from_where_it_is() {
     let mut rng = Rng::with_seed(1);
     let mut index = Index::new();
     let ident = Ident { position: 1, fingerprint: 9 };
@@ -413,7 +420,7 @@ fn an_entry_moves_only_from_where_it_is() {
 }
 
 #[test]
-fn a_key_costs_less_than_32_bytes() {
+fn key_costs_less_than_32_bytes() {
     let mut rng = Rng::with_seed(1);
     let (mut index, plain) = (Index::new(), plain(&mut rng));
     let mut largest = 0.0_f64;

@@ -101,8 +101,9 @@ impl Rig {
     }
 }
 
+/// A full disk has an eighth of a file for deletions and a whole one for compaction.
 #[test]
-fn a_full_disk_has_an_eighth_of_a_file_for_deletions_and_a_whole_one_for_compaction() {
+fn full_disk_reserves_room_for_deletions_and_compaction() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
     rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
@@ -129,7 +130,7 @@ fn a_full_disk_has_an_eighth_of_a_file_for_deletions_and_a_whole_one_for_compact
 
 /// Compaction needs the next file.
 #[test]
-fn a_full_disk_has_room_again_when_a_file_is_free_beside_the_next_one() {
+fn freed_spare_file_ends_the_shortage() {
     for has_next in [true, false] {
         let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
         let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
@@ -157,15 +158,17 @@ fn a_full_disk_has_room_again_when_a_file_is_free_beside_the_next_one() {
     }
 }
 
+/// A file has room for a record beside its headers its contents and an eighth.
 #[test]
-fn a_file_has_room_for_a_record_beside_its_headers_its_contents_and_an_eighth() {
+fn file_fits_record_headers_contents_and_reserve() {
     let rest = (64 << 10) - DATA_START - COMMIT_HEADER_BYTES - BLOCK_BYTES - (8 << 10);
     assert!(fits(64 << 10, rest));
     assert!(!fits(64 << 10, rest + 1));
 }
 
+/// A disk that was full is tried again after a while and only if a file is needed.
 #[test]
-fn a_disk_that_was_full_is_tried_again_after_a_while_and_only_if_a_file_is_needed() {
+fn full_disk_is_retried_only_when_needed() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let capacity_bytes = Some(2 * SEGMENT_BYTES as u64);
     rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
@@ -187,8 +190,9 @@ fn a_disk_that_was_full_is_tried_again_after_a_while_and_only_if_a_file_is_neede
     rig.append(500, Priority::Ordinary).unwrap();
 }
 
+/// The next file is made when the active one fills and another when it is half full.
 #[test]
-fn the_next_file_is_made_when_the_active_one_fills_and_another_when_it_is_half_full() {
+fn spare_files_are_made_ahead_of_need() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let mut made = Vec::new();
     for _ in 0..SEGMENT_BYTES * 3 / 4 / BLOCK_BYTES {
@@ -217,8 +221,9 @@ fn files_are_no_larger_than_the_live_data() {
     }
 }
 
+/// Files double until they are as large as one may be or as a record needs.
 #[test]
-fn files_double_until_they_are_as_large_as_one_may_be_or_as_a_record_needs() {
+fn file_sizes_double_up_to_the_limit() {
     let mut rig = Rig::new(64 << 20, Durability::None);
     rig.log.file_mut(FileId(0)).live_bytes = 1 << 30;
     let sizes = |rig: &Rig| -> Vec<u32> {
@@ -235,8 +240,9 @@ fn files_double_until_they_are_as_large_as_one_may_be_or_as_a_record_needs() {
     assert_eq!(sizes(&rig), [4, 16, 32, 64]);
 }
 
+/// A spare file that is too small for what waits gives way to a larger one.
 #[test]
-fn a_spare_file_that_is_too_small_for_what_waits_gives_way_to_a_larger_one() {
+fn small_spare_file_yields_to_larger_one() {
     let mut rig = Rig::with_files(32 << 20, Durability::None, &[4 << 20; 2]);
     rig.append(600 << 10, Priority::Ordinary).unwrap();
     rig.turn_until(|log| log.spare.is_some());
@@ -247,7 +253,7 @@ fn a_spare_file_that_is_too_small_for_what_waits_gives_way_to_a_larger_one() {
 
 /// A disk that learns of freed space serves no client meanwhile.
 #[test]
-fn surplus_files_go_one_at_a_time_the_smallest_first_and_in_steps_where_clients_are_served() {
+fn surplus_files_go_singly_and_smallest_first() {
     let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
     for is_unused in [false, true] {
         let mut rig = Rig::with_files(8 << 20, Durability::Commit, &sizes);
@@ -268,8 +274,9 @@ fn surplus_files_go_one_at_a_time_the_smallest_first_and_in_steps_where_clients_
     }
 }
 
+/// Clients wait while much is queued and are told when half of it is written.
 #[test]
-fn clients_wait_while_much_is_queued_and_are_told_when_half_of_it_is_written() {
+fn full_queue_blocks_clients_until_half_drains() {
     let mut rig = Rig::with_files(64 << 20, Durability::Commit, &[64 << 20]);
     let (mut taken, len) = (0, 100 << 10);
     while rig.append(len, Priority::Ordinary).is_ok() {
@@ -286,8 +293,9 @@ fn clients_wait_while_much_is_queued_and_are_told_when_half_of_it_is_written() {
     assert!(!rig.log.has_backlog());
 }
 
+/// Clients append no more than compaction lets them while it is behind.
 #[test]
-fn clients_append_no_more_than_compaction_lets_them_while_it_is_behind() {
+fn lagging_compaction_throttles_clients() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let taken = |rig: &mut Rig| {
         (0..100).take_while(|_| rig.append(1_000, Priority::Ordinary).is_ok()).count()
@@ -305,8 +313,9 @@ fn clients_append_no_more_than_compaction_lets_them_while_it_is_behind() {
     assert_eq!(taken(&mut rig), 100);
 }
 
+/// What is not durable is made so at half of the interval and at the whole clients wait.
 #[test]
-fn what_is_not_durable_is_made_so_at_half_of_the_interval_and_at_the_whole_clients_wait() {
+fn interval_syncs_at_half_and_blocks_at_whole() {
     let interval = Duration::from_millis(100);
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Interval(interval));
     let start = rig.now;
@@ -334,7 +343,7 @@ fn what_is_not_durable_is_made_so_at_half_of_the_interval_and_at_the_whole_clien
 
 /// The scrub reads no further than this.
 #[test]
-fn a_file_is_written_as_far_as_its_first_commit_that_is_not() {
+fn written_prefix_ends_at_first_unfinished_commit() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     while rig.log.spare.is_none() || rig.log.free.is_empty() {
         rig.append(500, Priority::Ordinary).unwrap();
@@ -360,7 +369,7 @@ fn a_file_is_written_as_far_as_its_first_commit_that_is_not() {
 }
 
 #[test]
-fn the_oldest_segment_is_known_beside_any_file() {
+fn oldest_segment_is_known_beside_any_file() {
     for ids in [[3, 5, 4, 9], [5, 3, 9, 4], [9, 5, 4, 3], [4, 9, 3, 5]] {
         let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
         let file = |id: u32| Some(File::new(State::Sealed, SegmentId(id), SEGMENT_BYTES as u32));
@@ -374,8 +383,9 @@ fn the_oldest_segment_is_known_beside_any_file() {
     }
 }
 
+/// Without a promise what is written becomes durable when its segment ends.
 #[test]
-fn without_a_promise_what_is_written_becomes_durable_when_its_segment_ends() {
+fn closed_segment_is_durable_without_a_promise() {
     let mut rig = Rig::with_files(1 << 20, Durability::None, &[1 << 20; 3]);
     let start = rig.now;
     rig.append(200 << 10, Priority::Ordinary).unwrap();
@@ -399,7 +409,7 @@ fn without_a_promise_what_is_written_becomes_durable_when_its_segment_ends() {
 
 /// Under heavy writes there is always another commit.
 #[test]
-fn what_was_written_is_made_durable_also_while_more_is_written_all_the_time() {
+fn steady_writes_do_not_starve_syncs() {
     let turn = Duration::from_millis(1);
     let durability = Durability::Interval(turn * 60);
     let mut rig = Rig::with_files(32 << 20, durability, &[32 << 20]);
@@ -416,7 +426,7 @@ fn what_was_written_is_made_durable_also_while_more_is_written_all_the_time() {
 }
 
 #[test]
-fn a_sync_takes_until_its_end_is_seen() {
+fn sync_takes_until_its_end_is_seen() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let (mut last, mut longest) = (0, 0);
     for millis in [3, 1] {
@@ -433,8 +443,9 @@ fn a_sync_takes_until_its_end_is_seen() {
     assert_eq!((counters.sync_nanos_last, counters.sync_nanos_max), (last, longest));
 }
 
+/// Memory of what is on its way to disk is told.
 #[test]
-fn memory_of_what_is_on_its_way_to_disk_is_told() {
+fn log_reports_its_buffered_memory() {
     let mut rig = Rig::with_files(16 << 20, Durability::Commit, &[16 << 20; 3]);
     let idle = rig.log.buffer_bytes();
     for _ in 0..10_000 {
@@ -457,7 +468,7 @@ fn memory_of_what_is_on_its_way_to_disk_is_told() {
 }
 
 #[test]
-fn a_record_waits_for_the_write_that_carries_it() {
+fn record_waits_for_the_write_that_carries_it() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let first = rig.append(500, Priority::Ordinary).unwrap();
     rig.turn(TURN);
@@ -478,7 +489,7 @@ fn a_record_waits_for_the_write_that_carries_it() {
 
 /// After a crash all of them are there, or none.
 #[test]
-fn what_was_admitted_together_is_in_one_commit_however_large() {
+fn admitted_writes_share_one_commit() {
     let mut rig = Rig::with_files(4 << 20, Durability::Commit, &[4 << 20]);
     rig.append(400 << 10, Priority::Ordinary).unwrap();
     rig.log.admit_all(601 << 10, 6, Priority::Ordinary).unwrap();
@@ -493,7 +504,7 @@ fn what_was_admitted_together_is_in_one_commit_however_large() {
 }
 
 #[test]
-fn a_few_buffers_are_used_again_and_no_large_ones() {
+fn buffer_pool_keeps_few_and_small_ones() {
     let mut rig = Rig::with_files(32 << 20, Durability::Commit, &[32 << 20]);
     for _ in 0..10 {
         rig.append(600 << 10, Priority::Ordinary).unwrap();

@@ -7,7 +7,7 @@ use crate::backend::Eviction;
 const VALUE: [u8; 100] = [7; 100];
 
 #[test]
-fn the_largest_value_that_is_taken_is_written() {
+fn largest_value_that_is_taken_is_written() {
     let (mut rig, disk) = Rig::new(1);
     let is_refused = |rig: &mut Rig<_>, len| {
         let value = vec![7; len as usize];
@@ -42,8 +42,9 @@ fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     count
 }
 
+/// A bound that was lowered is reached in steps and without writes.
 #[test]
-fn a_bound_that_was_lowered_is_reached_in_steps_and_without_writes() {
+fn lowered_bound_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
     turns(&mut store, 10);
     assert_eq!(store.way_due_at(), None);
@@ -62,8 +63,9 @@ fn a_bound_that_was_lowered_is_reached_in_steps_and_without_writes() {
     assert_eq!(store.stats().key_count, 30_001);
 }
 
+/// A bound below the index refuses new keys at once and lets the core rest.
 #[test]
-fn a_bound_below_the_index_refuses_new_keys_at_once_and_lets_the_core_rest() {
+fn bound_below_the_index_refuses_without_spinning() {
     let mut store = filled(&SimulatedDisk::new(2, Faults::NONE), 5_000);
     let bound = store.index.memory_bytes() - 1;
     store.set_memory_limit(Some(bound), Eviction::Lfu);
@@ -76,7 +78,7 @@ fn a_bound_below_the_index_refuses_new_keys_at_once_and_lets_the_core_rest() {
 }
 
 #[test]
-fn a_cleared_store_is_freed_in_turns_and_takes_writes_meanwhile() {
+fn cleared_store_is_freed_beside_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
     turns(&mut store, 10);
     store.set_memory_limit(Some(6 << 20), Eviction::Lfu);
@@ -94,8 +96,9 @@ fn a_cleared_store_is_freed_in_turns_and_takes_writes_meanwhile() {
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }
 
+/// A search for what has expired collects so many and no more.
 #[test]
-fn a_search_for_what_has_expired_collects_so_many_and_no_more() {
+fn expiry_collection_keeps_its_budget() {
     let disk = SimulatedDisk::new(4, Faults::NONE);
     let (mut store, _) = open(&disk, &setup(1 << 20, 256 << 20));
     let expires_at = Some(START + Duration::from_millis(1));

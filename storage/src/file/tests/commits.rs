@@ -10,8 +10,9 @@ use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer, Completion, Op, OpId};
 use crate::file::format::DATA_START;
 
+/// What comes while a write is under way goes out in one.
 #[test]
-fn what_comes_while_a_write_is_under_way_goes_out_in_one() {
+fn writes_during_a_commit_are_grouped() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), setup(1 << 20, 0));
     for round in 0..50_u32 {
@@ -32,7 +33,7 @@ fn what_comes_while_a_write_is_under_way_goes_out_in_one() {
 }
 
 #[test]
-fn a_client_waits_for_the_write_under_way_and_its_own() {
+fn client_waits_for_two_commits_at_most() {
     let disk = SimulatedDisk::new(2, Faults { slow_operation: 0.05, ..Faults::NONE });
     let mut rig = Rig::open(disk, setup(16 << 20, 0));
     let mut rng = Rng::with_seed(2);
@@ -120,8 +121,9 @@ impl Disk for Recorder {
     }
 }
 
+/// No block is written twice in a life of its file.
 #[test]
-fn no_block_is_written_twice_in_a_life_of_its_file() {
+fn blocks_are_written_once_per_file() {
     let mut compacted_bytes = 0;
     for seed in 0..8 {
         let disk = SimulatedDisk::new(seed, Faults { slow_operation: 0.02, ..Faults::NONE });
@@ -211,8 +213,9 @@ impl Steady {
     }
 }
 
+/// Under a steady load nothing is acknowledged for longer than the interval before it is durable.
 #[test]
-fn under_a_steady_load_nothing_is_acknowledged_for_longer_than_the_interval_before_it_is_durable() {
+fn steady_load_is_durable_within_the_interval() {
     let interval = Duration::from_millis(100);
     for seed in 0..8 {
         // No operation takes longer than eight turns, so half of the interval is enough.
@@ -227,8 +230,9 @@ fn under_a_steady_load_nothing_is_acknowledged_for_longer_than_the_interval_befo
     }
 }
 
+/// On a slow disk no write is taken while one older than the interval is not durable.
 #[test]
-fn on_a_slow_disk_no_write_is_taken_while_one_older_than_the_interval_is_not_durable() {
+fn slow_disk_blocks_writes_past_the_interval() {
     let interval = Duration::from_millis(100);
     let faults = Faults { slow_operation: 1.0, ..Faults::NONE };
     for seed in 0..8 {

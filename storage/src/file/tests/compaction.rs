@@ -44,7 +44,7 @@ fn overwrite(rig: &mut Rig<SimulatedDisk>, model: &mut Model, rounds: u32) {
 }
 
 #[test]
-fn overwriting_takes_half_as_much_again_as_what_is_live() {
+fn overwrites_cost_half_more_than_live_data() {
     let (mut rig, disk) = Rig::new(1);
     let mut model = Model::new();
     overwrite(&mut rig, &mut model, 20);
@@ -53,8 +53,9 @@ fn overwriting_takes_half_as_much_again_as_what_is_live() {
     assert_survives(rig, &disk, &model);
 }
 
+/// Compaction goes on by itself until it has caught up.
 #[test]
-fn compaction_goes_on_by_itself_until_it_has_caught_up() {
+fn compaction_catches_up_by_itself() {
     let (mut rig, disk) = Rig::new(2);
     let mut model = Model::new();
     overwrite(&mut rig, &mut model, 20);
@@ -95,7 +96,7 @@ fn calm_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
 }
 
 #[test]
-fn compaction_leaves_the_disk_to_readers_where_few_write() {
+fn compaction_leaves_disk_to_readers_where_few_write() {
     let beside = calm_bytes_per_second(true, false);
     let others = [(false, false), (true, true)];
     let others = others.map(|(has_readers, is_full)| calm_bytes_per_second(has_readers, is_full));
@@ -105,7 +106,7 @@ fn compaction_leaves_the_disk_to_readers_where_few_write() {
 }
 
 #[test]
-fn what_is_all_live_is_not_written_again() {
+fn live_segment_is_not_rewritten() {
     for (segment_bytes, value_bytes, count) in [(64 << 10, 1_000, 1_000), (1 << 20, 16, 60_000)] {
         let disk = SimulatedDisk::new(8, Faults::NONE);
         let mut rig = Rig::open(disk.clone(), setup(segment_bytes, 0));
@@ -135,7 +136,7 @@ fn deleting_everything_leaves_a_few_segments() {
 }
 
 #[test]
-fn a_queue_of_keys_used_once_stays_small() {
+fn queue_of_keys_used_once_stays_small() {
     let (mut rig, disk) = Rig::new(4);
     let mut segment_count_max = 0;
     for number in 0..20_000_u32 {
@@ -157,7 +158,7 @@ fn a_queue_of_keys_used_once_stays_small() {
 }
 
 #[test]
-fn what_has_expired_leaves_the_disk() {
+fn expired_records_leave_the_disk() {
     let (mut rig, disk) = Rig::new(5);
     rig.set(b"stays", b"here");
     let expires_at = rig.now + Duration::from_secs(1);
@@ -209,7 +210,7 @@ fn segments_over_restarts(seed: u64, keys_a_round: u32, turns: u32, is_crash: bo
 }
 
 #[test]
-fn restarts_with_little_writing_do_not_use_up_the_disk() {
+fn frequent_restarts_do_not_fill_the_disk() {
     for is_crash in [false, true] {
         let count = segments_over_restarts(6, 5, 40, is_crash);
         assert!(count <= 12, "{count} segments");
@@ -217,7 +218,7 @@ fn restarts_with_little_writing_do_not_use_up_the_disk() {
 }
 
 #[test]
-fn restarts_under_load_do_not_use_up_the_disk() {
+fn restarts_under_load_do_not_use_up_disk() {
     for is_crash in [false, true] {
         let count = segments_over_restarts(7, 1_000, 2, is_crash);
         assert!(count <= 30, "{count} segments");

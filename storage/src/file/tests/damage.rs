@@ -82,7 +82,7 @@ fn checked(disk: &SimulatedDisk) -> Vec<Damage> {
 }
 
 #[test]
-fn a_sealed_segment_with_damaged_contents_is_scanned() {
+fn sealed_segment_with_damaged_contents_is_scanned() {
     let (rig, disk, model) = written(1);
     let (file, _) = rig.place_of(&key(0));
     let segment = segment_of(&rig, file);
@@ -103,7 +103,7 @@ fn a_sealed_segment_with_damaged_contents_is_scanned() {
 }
 
 #[test]
-fn a_damaged_value_fails_its_reads_and_no_others() {
+fn damaged_value_fails_its_reads_and_no_others() {
     let (rig, disk, mut model) = written(2);
     let (file, offset) = rig.place_of(&key(3));
     disk.crash();
@@ -123,8 +123,9 @@ fn a_damaged_value_fails_its_reads_and_no_others() {
     }
 }
 
+/// Damage in the middle of an unsealed segment is reported and the rest is kept.
 #[test]
-fn damage_in_the_middle_of_an_unsealed_segment_is_reported_and_the_rest_is_kept() {
+fn damage_in_open_segment_spares_the_rest() {
     let (rig, disk, mut model) = begun(3);
     let (file, offset) = rig.place_of(&key(7));
     let segment = segment_of(&rig, file);
@@ -142,7 +143,7 @@ fn damage_in_the_middle_of_an_unsealed_segment_is_reported_and_the_rest_is_kept(
 }
 
 #[test]
-fn a_damaged_header_of_a_durable_commit_costs_that_commit() {
+fn damaged_header_of_durable_commit_costs_that_commit() {
     let (rig, disk, mut model) = begun(4);
     let (file, offset) = rig.place_of(&key(5));
     disk.crash();
@@ -162,7 +163,7 @@ fn a_damaged_header_of_a_durable_commit_costs_that_commit() {
 /// Seed 0x604bb2: the headers of files contain the floor of unknown keys, also in files that begin
 /// after the removal.
 #[test]
-fn what_was_removed_by_a_damaged_record_is_known_to_need_it_again() {
+fn damaged_deletion_is_known_to_need_repair() {
     let disk = SimulatedDisk::new(11, Faults::NONE);
     let (mut rig, mut model) = (Rig::open_keeping(disk.clone()), Model::new());
     rig.set(&key(0), &[1; 1_000]);
@@ -224,7 +225,7 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
 /// The data in the file cannot be distinguished from that of an earlier segment, so its keys are
 /// absent, or have their older values. `gridkv check` and the log name the file.
 #[test]
-fn a_segment_whose_headers_are_both_damaged_is_set_aside() {
+fn segment_without_headers_is_set_aside() {
     let (rig, disk, mut model) = written(5);
     let (file, _) = rig.place_of(&key(0));
     let lost: Vec<u32> = (0..200).filter(|it| rig.place_of(&key(*it)).0 == file).collect();
@@ -256,7 +257,7 @@ fn a_segment_whose_headers_are_both_damaged_is_set_aside() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_no_damage() {
+fn torn_tail_is_cut_and_no_damage() {
     let (mut rig, disk) = Rig::new(6);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..30, 1);
@@ -307,8 +308,9 @@ fn acknowledge_and_crash(
     disk.crash();
 }
 
+/// What is acknowledged after a torn tail survives a crash before that is sealed.
 #[test]
-fn what_is_acknowledged_after_a_torn_tail_survives_a_crash_before_that_is_sealed() {
+fn write_after_a_torn_tail_survives_crashes() {
     let (mut rig, disk, segment, mut model) = torn(Durability::Commit);
     rig.set(b"torn", &[7; 10_000]);
     rig.commit();
@@ -329,7 +331,7 @@ fn what_is_acknowledged_after_a_torn_tail_survives_a_crash_before_that_is_sealed
 
 /// With a durability that does not wait, valid commits may follow a hole.
 #[test]
-fn what_was_absent_after_a_hole_stays_absent_and_is_no_damage() {
+fn records_after_a_hole_stay_absent() {
     let (mut rig, disk, segment, mut model) = torn(Durability::None);
     rig.set(b"lost", b"v");
     let (file, offset) = rig.place_of(b"lost");
@@ -358,7 +360,7 @@ fn refusal(disk: &SimulatedDisk) -> String {
 }
 
 #[test]
-fn a_file_that_was_cut_is_refused() {
+fn file_that_was_cut_is_refused() {
     let (rig, disk, _) = written(7);
     let (file, _) = rig.place_of(&key(0));
     disk.crash();
@@ -368,7 +370,7 @@ fn a_file_that_was_cut_is_refused() {
 }
 
 #[test]
-fn a_file_of_another_format_is_refused() {
+fn file_of_another_format_is_refused() {
     let (rig, disk, _) = written(8);
     let (file, _) = rig.place_of(&key(0));
     disk.crash();
@@ -381,7 +383,7 @@ fn a_file_of_another_format_is_refused() {
 
 /// A node trusts the contents of a segment without reading its records.
 #[test]
-fn contents_that_are_not_those_of_the_records_are_found_by_a_check() {
+fn check_finds_mismatched_contents() {
     let (rig, disk, _) = written(14);
     let (file, _) = rig.place_of(&key(0));
     let (other, _) = rig.place_of(&key(100));
@@ -411,7 +413,7 @@ fn contents_that_are_not_those_of_the_records_are_found_by_a_check() {
 }
 
 #[test]
-fn a_file_with_a_damaged_live_record_is_never_used_again() {
+fn file_with_live_damage_is_never_reused() {
     let (rig, disk, mut model) = written(9);
     let (file, offset) = rig.place_of(&key(0));
     disk.crash();
@@ -431,7 +433,7 @@ fn a_file_with_a_damaged_live_record_is_never_used_again() {
 }
 
 #[test]
-fn a_segment_with_damaged_contents_is_never_used_again() {
+fn segment_with_damaged_contents_is_never_used_again() {
     let (rig, disk, mut model) = written(10);
     let (file, _) = rig.place_of(&key(0));
     disk.crash();
@@ -450,7 +452,7 @@ fn a_segment_with_damaged_contents_is_never_used_again() {
 }
 
 #[test]
-fn a_file_set_aside_does_not_keep_compaction_busy() {
+fn file_set_aside_does_not_keep_compaction_busy() {
     let (rig, disk, _) = written(11);
     let (file, _) = rig.place_of(&key(0));
     disk.crash();
@@ -470,7 +472,7 @@ fn a_file_set_aside_does_not_keep_compaction_busy() {
 }
 
 #[test]
-fn a_segment_that_is_there_twice_does_no_harm() {
+fn segment_that_is_there_twice_does_no_harm() {
     for is_sealed in [true, false] {
         let (mut rig, disk, model) = written(12);
         let file = rig.place_of(&key(if is_sealed { 0 } else { 199 })).0;

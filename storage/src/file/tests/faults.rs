@@ -61,14 +61,16 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     rig.commit();
 }
 
+/// After a failed durable write nothing more is written and all is read.
 #[test]
-fn after_a_failed_durable_write_nothing_more_is_written_and_all_is_read() {
+fn failed_write_makes_the_store_read_only() {
     after_a_failure(Durability::Commit, Faults { sync_failure: 1.0, ..Faults::NONE });
     after_a_failure(Durability::Commit, Faults { write_failure: 1.0, ..Faults::NONE });
 }
 
+/// After a failed sync nothing more is written and all is read.
 #[test]
-fn after_a_failed_sync_nothing_more_is_written_and_all_is_read() {
+fn failed_sync_makes_the_store_read_only() {
     let durability = Durability::Interval(Duration::from_millis(5));
     after_a_failure(durability, Faults { sync_failure: 1.0, ..Faults::NONE });
     after_a_failure(Durability::None, Faults { sync_failure: 1.0, ..Faults::NONE });
@@ -102,8 +104,9 @@ fn full(segments: u64) -> Faults {
     Faults { capacity_bytes, ..Faults::NONE }
 }
 
+/// A full disk takes deletions and goes on when there is room.
 #[test]
-fn a_full_disk_takes_deletions_and_goes_on_when_there_is_room() {
+fn full_disk_takes_deletions_and_recovers() {
     let (mut rig, disk) = Rig::new(2);
     let mut model = BTreeMap::new();
     disk.set_faults(full(6));
@@ -132,7 +135,7 @@ fn a_full_disk_takes_deletions_and_goes_on_when_there_is_room() {
 
 /// A failed creation of a file is not retried when the file is not needed any more.
 #[test]
-fn a_log_that_was_full_lets_its_core_rest() {
+fn log_that_was_full_lets_its_core_rest() {
     let mut full_count = 0;
     for segment_count in 4..9 {
         let (mut rig, disk) = Rig::new(segment_count);
@@ -168,7 +171,7 @@ fn delete(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> bool {
 
 /// Each start needs another file, until there is none.
 #[test]
-fn a_full_disk_that_starts_again_and_again_goes_on_in_its_last_file() {
+fn restarts_on_full_disk_reuse_last_file() {
     let disk = SimulatedDisk::new(7, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), setup(4 * SEGMENT_BYTES, 0));
     let mut model = BTreeMap::new();
@@ -189,7 +192,7 @@ fn a_full_disk_that_starts_again_and_again_goes_on_in_its_last_file() {
 
 /// Every deletion is accepted in the end, however many and however small they are.
 #[test]
-fn a_full_disk_frees_itself_by_deletions_also_when_it_crashes_meanwhile() {
+fn deletions_free_a_full_disk_across_crashes() {
     let mut stuck_count = 0;
     for seed in 0..SEED_COUNT {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
@@ -235,8 +238,9 @@ fn a_full_disk_frees_itself_by_deletions_also_when_it_crashes_meanwhile() {
     assert!(stuck_count * 50 < SEED_COUNT, "{stuck_count} times");
 }
 
+/// A read that the disk refuses fails and the next one does not.
 #[test]
-fn a_read_that_the_disk_refuses_fails_and_the_next_one_does_not() {
+fn failed_read_does_not_fail_the_next() {
     let (mut rig, disk) = Rig::new(4);
     for number in 0..100_u32 {
         rig.set(&number.to_be_bytes(), &[7; 1_000]);
@@ -256,8 +260,9 @@ fn a_read_that_the_disk_refuses_fails_and_the_next_one_does_not() {
     assert!(!rig.store.has_failed());
 }
 
+/// Those who wait for room are told when there is some.
 #[test]
-fn those_who_wait_for_room_are_told_when_there_is_some() {
+fn freed_room_wakes_the_waiters() {
     let (mut rig, _) = Rig::new(5);
     let mut waited = 0;
     for number in 0..1_000_u32 {
@@ -273,8 +278,9 @@ fn those_who_wait_for_room_are_told_when_there_is_some() {
     assert!(waited > 5, "it waited {waited} times");
 }
 
+/// Those who wait for room are told when the log fails.
 #[test]
-fn those_who_wait_for_room_are_told_when_the_log_fails() {
+fn failed_log_wakes_the_waiters() {
     let disk = SimulatedDisk::new(6, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), setup(32 << 20, 0));
     let ticket = (0_u32..).find_map(|number| {

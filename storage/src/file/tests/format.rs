@@ -4,7 +4,7 @@
 //!
 //! Raise `FORMAT`, and add a fixture beside the old one, which the program must still read or
 //! refuse. This command writes the fixture of the present `FORMAT`: `UPDATE_FIXTURE=1 cargo test -p
-//! gridkv-storage the_log_is_written_as_ever`.
+//! gridkv-storage log_is_written_as_ever`.
 //!
 //! # The fixture
 //!
@@ -113,7 +113,7 @@ fn restore_dump(text: &str) -> SimulatedDisk {
 }
 
 #[test]
-fn the_log_is_written_as_ever() {
+fn log_is_written_as_ever() {
     let found = dump(&write_directory());
     if std::env::var_os("UPDATE_FIXTURE").is_some() {
         std::fs::create_dir_all(path(FORMAT).parent().unwrap()).unwrap();
@@ -134,7 +134,7 @@ fn the_log_is_written_as_ever() {
 type Expected<'a> = (&'a [u8], &'a [u8], u64, Option<WallTime>);
 
 #[test]
-fn the_fixture_of_the_format_is_read() {
+fn fixture_of_the_format_is_read() {
     let mut rig = Rig::open(fixture(FORMAT), small());
     let expected = Recovered {
         has_checkpoint: false,

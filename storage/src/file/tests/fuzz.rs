@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn a_directory_of_arbitrary_files_does_no_harm(
+    fn directory_of_arbitrary_files_does_no_harm(
         contents in vec((vec(any::<u8>(), 0..200), any::<bool>(), 0..18_usize), 1..4),
         seed in any::<u64>(),
     ) {
@@ -168,7 +168,7 @@ proptest! {
     }
 
     #[test]
-    fn a_directory_of_changed_files_does_no_harm(
+    fn directory_of_changed_files_does_no_harm(
         patches in vec((0..FILES as usize, patches()), 1..4),
         seed in any::<u64>(),
     ) {

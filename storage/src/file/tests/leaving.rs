@@ -119,7 +119,7 @@ impl Churn {
 }
 
 #[test]
-fn a_file_that_is_marked_free_or_deleted_is_not_listed() {
+fn free_or_deleted_file_is_not_listed() {
     for seed in 0..4 {
         let mut churn = Churn::new(seed);
         for _ in 0..4_000 {
@@ -129,8 +129,9 @@ fn a_file_that_is_marked_free_or_deleted_is_not_listed() {
     }
 }
 
+/// A free file with a second name is deleted and not used again.
 #[test]
-fn a_free_file_with_a_second_name_is_deleted_and_not_used_again() {
+fn linked_free_file_is_deleted_not_reused() {
     for states in [&[State::Free][..], &[State::Sealed, State::Emptied]] {
         let mut churn = Churn::new(9);
         let mut shared_count = 0;
@@ -148,7 +149,7 @@ fn a_free_file_with_a_second_name_is_deleted_and_not_used_again() {
 
 /// The file is deleted without another header.
 #[test]
-fn a_file_with_a_second_name_goes_when_others_tell_floor_and_promise() {
+fn linked_file_waits_for_floor_and_promise() {
     let (mut churn, file) = (Churn::new(1), FileId(0));
     let (told, later) = (Version::ZERO, contract::version(5));
     for (floor, promised) in [(told, told), (later, told), (told, later), (later, later)] {

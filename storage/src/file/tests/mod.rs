@@ -39,14 +39,14 @@ fn setup(segment_bytes: u32, cache_bytes_max: u64) -> Setup {
 }
 
 #[test]
-fn the_contract_is_kept_with_a_cache_and_almost_without() {
+fn contract_is_kept_with_cache_and_almost_without() {
     for cache_bytes in [64 << 20, 32 << 10] {
         check_contract(1 << 20, cache_bytes);
     }
 }
 
 #[test]
-fn the_contract_is_kept_with_the_largest_segments() {
+fn contract_is_kept_with_the_largest_segments() {
     check_contract(SEGMENT_BYTES_MAX as u32, 32 << 10);
 }
 
@@ -62,8 +62,9 @@ fn check_contract(segment_bytes: u32, cache_bytes: u64) {
     });
 }
 
+/// Records at the far end of the largest segment are found and overwritten.
 #[test]
-fn records_at_the_far_end_of_the_largest_segment_are_found_and_overwritten() {
+fn largest_segment_is_addressable_to_its_end() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let setup = setup(SEGMENT_BYTES_MAX as u32, 0);
     let (mut store, _) = open(&disk, &setup);
@@ -111,8 +112,9 @@ fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number:
     }
 }
 
+/// After a clean stop nothing is scanned and after a crash the last segment.
 #[test]
-fn after_a_clean_stop_nothing_is_scanned_and_after_a_crash_the_last_segment() {
+fn recovery_scans_at_most_the_last_segment() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let setup = setup(1 << 17, 1 << 20);
     let (mut store, _) = open(&disk, &setup);

@@ -30,8 +30,9 @@ fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     (rig, disk)
 }
 
+/// A promise survives crashes the compaction of its file and clean stops.
 #[test]
-fn a_promise_survives_crashes_the_compaction_of_its_file_and_clean_stops() {
+fn promise_survives_crashes_compaction_and_stops() {
     let (mut rig, disk) = promised_long_ago();
     for round in 0..6 {
         if round % 2 == 0 {
@@ -67,14 +68,14 @@ fn promised_by_a_snapshot(rig: &mut Rig<SimulatedDisk>, disk: &SimulatedDisk) ->
 }
 
 #[test]
-fn the_files_of_a_snapshot_tell_the_promise() {
+fn files_of_a_snapshot_tell_the_promise() {
     let (mut rig, disk) = promised_long_ago();
     assert_eq!(promised_by_a_snapshot(&mut rig, &disk), PROMISED);
 }
 
 /// The next file was prepared before the promise, and the file with the promise is gone.
 #[test]
-fn a_snapshot_tells_a_promise_that_no_file_of_it_has_told() {
+fn snapshot_carries_the_latest_promise() {
     for count in (0..160).step_by(10) {
         let (mut rig, disk) = Rig::new(count);
         (0..20).for_each(|_| rig.set(b"key", &[7; 1_000]));
@@ -96,7 +97,7 @@ fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
 }
 
 #[test]
-fn a_restored_directory_keeps_the_promises_of_all_shards() {
+fn restored_directory_keeps_the_promises_of_all_shards() {
     let place = tempfile::tempdir().unwrap();
     let make = |name: &str, shard_count| {
         let new = New { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };

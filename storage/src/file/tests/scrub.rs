@@ -47,7 +47,7 @@ fn versions(rig: &Rig<SimulatedDisk>) -> BTreeSet<(Token, Version)> {
 }
 
 #[test]
-fn a_round_takes_its_interval_and_reads_everything() {
+fn round_takes_its_interval_and_reads_everything() {
     let (mut rig, _, _) = scrubbing(1, 0, |_, _, _| {});
     let files = rig.store.log.files.iter().flatten().filter(|file| file.state == State::Sealed);
     let total: u64 = files.map(|file| u64::from(file.data_end) - DATA_START as u64).sum();
@@ -64,8 +64,9 @@ fn a_round_takes_its_interval_and_reads_everything() {
     assert_eq!(rig.stats().damaged_count, 0);
 }
 
+/// A damaged record is missed from then on and taken again at its version.
 #[test]
-fn a_damaged_record_is_missed_from_then_on_and_taken_again_at_its_version() {
+fn damaged_record_is_missing_until_repaired() {
     let (mut rig, _, model) = scrubbing(2, 0, flip_value);
     let before = versions(&rig);
     pass(&mut rig, 2 * INTERVAL);
@@ -84,7 +85,7 @@ fn a_damaged_record_is_missed_from_then_on_and_taken_again_at_its_version() {
 }
 
 #[test]
-fn a_commit_that_is_damaged_costs_nothing_else() {
+fn commit_that_is_damaged_costs_nothing_else() {
     let (mut rig, _, model) = scrubbing(3, 0, |disk, file, _| {
         disk.flip_bit(file, DATA_START as u64 + 9, 0);
     });
@@ -96,7 +97,7 @@ fn a_commit_that_is_damaged_costs_nothing_else() {
 }
 
 #[test]
-fn what_is_in_memory_is_written_anew() {
+fn damaged_record_is_rewritten_from_memory() {
     let (mut rig, disk, model) = scrubbing(4, 1 << 20, flip_value);
     pass(&mut rig, 2 * INTERVAL);
     assert!(rig.stats().damaged_count > 0);

@@ -49,7 +49,7 @@ fn write_that_finds_no_room_is_repeated() {
 
 /// All parts of a log's work find no room now and then: headers, contents, commits, files that are freed.
 #[test]
-fn nothing_is_lost_while_room_comes_and_goes() {
+fn recurring_shortage_loses_nothing() {
     for seed in 0..20 {
         let disk = SimulatedDisk::new(seed, copying(None));
         let mut rig = Rig::open(disk.clone(), small());

@@ -24,7 +24,7 @@ fn roll(rig: &mut Rig<SimulatedDisk>) {
 }
 
 #[test]
-fn the_values_of_the_expired_leave_the_disk() {
+fn values_of_the_expired_leave_the_disk() {
     const KEY_COUNT: u64 = 500;
     let (mut rig, disk) = keeping(1);
     let expires_at = rig.now + Duration::from_secs(1);
@@ -67,8 +67,9 @@ fn cleared_beside_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     (rig, disk)
 }
 
+/// What was cleared stays so when the file that says it goes.
 #[test]
-fn what_was_cleared_stays_so_when_the_file_that_says_it_goes() {
+fn flush_outlives_the_file_that_records_it() {
     for is_reopened in [false, true] {
         let (mut rig, disk) = cleared_beside_a_tombstone();
         if is_reopened {
@@ -96,8 +97,9 @@ fn what_was_cleared_stays_so_when_the_file_that_says_it_goes() {
     }
 }
 
+/// What was deleted after the version of a clearing stays so.
 #[test]
-fn what_was_deleted_after_the_version_of_a_clearing_stays_so() {
+fn deletion_after_a_flush_persists() {
     let (mut rig, disk) = Rig::new(3);
     rig.set(b"deleted", b"v");
     rig.set(b"stays", &[7; 30_000]);
@@ -126,7 +128,7 @@ fn what_was_deleted_after_the_version_of_a_clearing_stays_so() {
 
 /// A node from a cluster is started alone: from then on it keeps no tombstones.
 #[test]
-fn what_a_record_that_has_ended_covers_stays_covered_where_tombstones_are_dropped() {
+fn expired_record_keeps_covering_older_ones() {
     let (mut rig, disk) = keeping(4);
     let expires_at = rig.now + Duration::from_secs(1);
     rig.set(b"ended", b"before");

@@ -28,8 +28,9 @@ fn ask(world: &mut World, question: &Question) -> AlignedVec {
     answer
 }
 
+/// A peer that asks on is told exactly what it lacks also where that is on disk.
 #[test]
-fn a_peer_that_asks_on_is_told_exactly_what_it_lacks_also_where_that_is_on_disk() {
+fn comparison_finds_exactly_the_missing_records() {
     let mut world = World::with_values_on_disk();
     let written = written();
     let mut stretch = Stretch::new(written[50].0, written[449].0).unwrap();
@@ -53,7 +54,7 @@ fn a_peer_that_asks_on_is_told_exactly_what_it_lacks_also_where_that_is_on_disk(
 }
 
 #[test]
-fn a_peer_that_has_the_same_is_told_so() {
+fn peer_that_has_the_same_is_told_so() {
     let mut world = World::with_values_on_disk();
     let written = written();
     let stretch = Stretch::new(written[50].0, written[449].0).unwrap();
@@ -69,7 +70,7 @@ fn a_peer_that_has_the_same_is_told_so() {
 
 /// The peer has lost the deletion, so it has the deleted record again.
 #[test]
-fn a_peer_is_told_what_was_deleted_and_forgotten() {
+fn peer_is_told_what_was_deleted_and_forgotten() {
     let mut world = World::with_values_on_disk();
     let settled = (0..4).fold((*world.view.topology).clone(), |topology, _| {
         let change = Change::Settled(1, topology.collection.round, version(600).timestamp.0);
@@ -110,7 +111,7 @@ fn told(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
 
 /// The core has other work, and the peer merges each answer at once.
 #[test]
-fn an_answer_ends_when_it_is_large_or_when_much_was_looked_at() {
+fn answer_is_bounded_in_size_and_work() {
     let mut world = World::with_cache(Durability::None, 64 << 20);
     let count = 80_000_u64;
     for number in 0..count {
@@ -128,7 +129,7 @@ fn an_answer_ends_when_it_is_large_or_when_much_was_looked_at() {
 }
 
 #[test]
-fn a_peer_is_told_what_was_read_before_more_is() {
+fn loaded_records_are_sent_before_further_reads() {
     let mut world = World::new(Durability::Commit);
     for number in 0..10_000_u64 {
         world.write(0, &number.to_be_bytes(), &[7], number + 1);

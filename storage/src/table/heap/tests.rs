@@ -68,7 +68,7 @@ fn len() -> impl Strategy<Value = usize> {
 
 proptest! {
     #[test]
-    fn an_item_gives_back_what_was_written_over_it(
+    fn item_gives_back_what_was_written_over_it(
         writes in proptest::collection::vec(
             (proptest::option::of(len()), proptest::option::of(0..1_u64 << 48), any::<(u64, u16)>()), 1..8),
         key_len in len(), stamp in 0..STAMP_COUNT,
@@ -87,7 +87,7 @@ proptest! {
 
     /// Whatever is written, freed and moved, each key keeps its value and no memory is left over.
     #[test]
-    fn a_heap_keeps_what_a_map_keeps(
+    fn heap_keeps_what_a_map_keeps(
         steps in proptest::collection::vec((0_u16..600, proptest::option::of(len()), 1_usize..300), 1..40),
     ) {
         let mut heap = Heap::new();
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cell_wastes_at_most_a_thirtieth_or_three_bytes(bytes in 1_usize..=CELL_BYTES_MAX) {
+    fn cell_wastes_at_most_thirtieth_or_three_bytes(bytes in 1_usize..=CELL_BYTES_MAX) {
         let cell = cell_bytes(bytes);
         prop_assert!(cell >= bytes.max(CELL_BYTES_MIN));
         prop_assert!(cell <= (bytes + (bytes / 30).max(3)).max(CELL_BYTES_MIN));
@@ -133,8 +133,9 @@ proptest! {
         prop_assert!(row_of(bytes) < ROW_COUNT);
     }
 
+    /// An allocation is a class of its own and wastes at most a quarter.
     #[test]
-    fn an_allocation_is_a_class_of_its_own_and_wastes_at_most_a_quarter(size in 1_usize..1 << 31) {
+    fn size_classes_waste_at_most_a_quarter(size in 1_usize..1 << 31) {
         let bytes = allocation_bytes(size);
         prop_assert!(bytes >= size);
         prop_assert!(bytes <= size + size / 4 + 16);
@@ -143,7 +144,7 @@ proptest! {
 }
 
 #[test]
-fn an_overwrite_of_nearly_the_same_length_stays_in_place() {
+fn overwrite_of_nearly_same_length_stays_in_place() {
     let mut heap = Heap::new();
     let first = heap.insert(&mutation(b"key", Some(&[1; 81]), None));
     for (value_len, expires) in [(81, None), (76, None), (75, Some(9)), (80, None)] {
@@ -158,7 +159,7 @@ fn an_overwrite_of_nearly_the_same_length_stays_in_place() {
 }
 
 #[test]
-fn the_longest_key_and_an_empty_one_fit() {
+fn longest_key_and_an_empty_one_fit() {
     let mut heap = Heap::new();
     for key in [vec![7; 1 << 16], Vec::new()] {
         for value in [Some(&b""[..]), Some(&[1; 1_000]), None] {

@@ -157,7 +157,7 @@ proptest! {
 
     /// Homes depend on the bits after the prefix, whatever the prefix is.
     #[test]
-    fn homes_are_spread_over_a_segment_of_any_depth(depth in 0_u8..=48, prefix: u64, rest: u16) {
+    fn homes_are_spread_over_segment_of_any_depth(depth in 0_u8..=48, prefix: u64, rest: u16) {
         let segment = Segment::with_array(depth, 127);
         let behind = u64::from(rest) << 48 >> depth;
         let position = (prefix & !(u64::MAX >> depth)) | behind;
@@ -205,8 +205,9 @@ fn growth_stays_within_its_bound() {
     assert!(segment.array_bytes() + given_bytes <= before + bound);
 }
 
+/// An age is told up to its bound and never wraps while stamps are swept.
 #[test]
-fn an_age_is_told_up_to_its_bound_and_never_wraps_while_stamps_are_swept() {
+fn age_saturates_and_never_wraps() {
     let start = WallTime::from_millis(1_700_000_000_000);
     let mut items = no_items();
     let mut segment = Segment::new(0);

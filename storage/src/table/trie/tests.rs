@@ -83,8 +83,9 @@ proptest! {
     }
 }
 
+/// A crowded prefix makes no node larger than its bound.
 #[test]
-fn a_crowded_prefix_makes_no_node_larger_than_its_bound() {
+fn crowded_prefix_keeps_nodes_bounded() {
     let mut trie = Trie::new();
     let crowd = 0x2a51 << 50;
     for depth in 1..=48 {

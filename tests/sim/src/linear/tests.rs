@@ -45,7 +45,7 @@ fn verdict(operations: &[Operation]) -> Verdict {
 }
 
 #[test]
-fn what_follows_one_another_is_linearizable() {
+fn sequential_history_is_linearizable() {
     let history = [
         read(None, 0, 1),
         write("a,", 2, 3),
@@ -61,7 +61,7 @@ fn what_follows_one_another_is_linearizable() {
 }
 
 #[test]
-fn a_stale_read_is_not_linearizable() {
+fn stale_read_is_not_linearizable() {
     let history = [write("a,", 0, 1), write("b,", 2, 3), read(Some("a,"), 4, 5)];
     assert!(matches!(verdict(&history), Verdict::Not(_)));
     let early = [write("a,", 0, 1), write("b,", 2, 6), read(Some("a,"), 4, 5)];
@@ -76,7 +76,7 @@ fn reads_do_not_go_back() {
 }
 
 #[test]
-fn what_is_unknown_takes_effect_late_or_never() {
+fn unknown_operation_applies_late_or_never() {
     let never = [write("a,", 0, 1), lost("b,", 2), read(Some("a,"), 4, 5)];
     assert_eq!(verdict(&never), Verdict::Linearizable);
     let late = [
@@ -100,13 +100,14 @@ fn what_is_unknown_takes_effect_late_or_never() {
 }
 
 #[test]
-fn what_was_not_applied_is_not_seen() {
+fn unapplied_operation_is_not_seen() {
     let refused = operation(Kind::Write, "a,", 0, Some(1), Ending::NotApplied);
     assert!(matches!(verdict(&[refused, read(Some("a,"), 2, 3)]), Verdict::Not(_)));
 }
 
+/// Two changes of the same value are one too many.
 #[test]
-fn two_changes_of_the_same_value_are_one_too_many() {
+fn lost_update_is_not_linearizable() {
     let history = [
         change(Kind::Increment, "", None, 0, 10),
         change(Kind::Increment, "", None, 1, 11),
@@ -122,7 +123,7 @@ fn two_changes_of_the_same_value_are_one_too_many() {
 }
 
 #[test]
-fn a_long_history_of_many_clients_is_decided() {
+fn long_history_of_many_clients_is_decided() {
     let mut history = Vec::new();
     let mut count = 0;
     for round in 0..200 {
@@ -150,8 +151,9 @@ fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
     read(value, from_ms * 1_000_000, (from_ms + 1) * 1_000_000)
 }
 
+/// A key with an expiry ends once and within what clocks may differ by.
 #[test]
-fn a_key_with_an_expiry_ends_once_and_within_what_clocks_may_differ_by() {
+fn key_expires_once_within_the_drift() {
     let early = [mortal("a,", 0), read_at(None, 400)];
     assert!(matches!(verdict(&early), Verdict::Not(_)));
     let in_time = [mortal("a,", 0), read_at(Some("a,"), 400), read_at(None, 600)];

@@ -49,7 +49,7 @@ fn verify(ledger: &mut Ledger, values: [Option<Vec<u8>>; 3]) -> Result<Verified,
 }
 
 #[test]
-fn what_was_acknowledged_is_expected() {
+fn acknowledged_write_is_expected() {
     let writes = [(0, SET), (1, SET), (0, SET), (2, Deed::Increment), (1, Deed::Delete)];
     let mut ledger = written(&writes, 5);
     let expected =
@@ -59,7 +59,7 @@ fn what_was_acknowledged_is_expected() {
 }
 
 #[test]
-fn a_lost_write_is_told_with_what_was_expected() {
+fn lost_write_is_told_with_what_was_expected() {
     for (found, words) in [
         (None, "holds nothing, but write 2"),
         (value(1), "holds write 1 of client 7 (10 bytes), but write 2"),
@@ -73,7 +73,7 @@ fn a_lost_write_is_told_with_what_was_expected() {
 }
 
 #[test]
-fn a_deletion_stays_one() {
+fn deletion_stays_one() {
     let mut ledger = written(&[(0, SET), (0, Deed::Delete)], 2);
     let told = verify(&mut ledger, [value(1), None, None]).unwrap_err();
     assert!(told.contains("but nothing was acknowledged"), "{told}");
@@ -90,7 +90,7 @@ fn half_a_write_is_told() {
 }
 
 #[test]
-fn a_value_of_another_key_or_client_is_told() {
+fn value_of_another_key_or_client_is_told() {
     let mut ledger = written(&[(0, SET), (1, SET)], 2);
     assert!(verify(&mut ledger, [value(2), value(1), None]).is_err());
     let other = Mark { client: 8, sequence: 1, filler_len: 10 }.value();
@@ -98,8 +98,9 @@ fn a_value_of_another_key_or_client_is_told() {
     assert!(told.contains("write 1 of client 8"), "{told}");
 }
 
+/// Writes without an answer have happened up to any of them.
 #[test]
-fn writes_without_an_answer_have_happened_up_to_any_of_them() {
+fn unanswered_writes_allow_any_prefix() {
     let writes = [(0, SET), (0, SET), (0, Deed::Delete), (0, SET)];
     for (found, kept_count) in [(value(1), 0), (value(2), 1), (None, 2), (value(4), 3)] {
         let is_there = usize::from(found.is_some());
@@ -132,7 +133,7 @@ fn counters_take_any_number_from_the_acknowledged_on() {
 }
 
 #[test]
-fn what_another_client_has_read_is_expected() {
+fn observed_write_is_expected() {
     let mut ledger = written(&[(0, SET), (1, SET), (0, SET), (0, SET)], 1);
     ledger.see(0, 3, at(1_200));
     assert!(verify(&mut ledger.clone(), [value(1), None, None]).is_err());
@@ -156,7 +157,7 @@ fn answers_are_checked_too() {
 }
 
 #[test]
-fn a_value_dies_at_its_time_whatever_happens_meanwhile() {
+fn value_dies_at_its_time_whatever_happens_meanwhile() {
     // Sent at 1.0 s, acknowledged at 1.1 s: expires between 2.0 and 2.1 s.
     let dying = Deed::Set { filler_len: 10, life: Some(at(1_000)) };
     let look = |asked: Span, found: Option<Vec<u8>>| {
@@ -175,8 +176,9 @@ fn a_value_dies_at_its_time_whatever_happens_meanwhile() {
     assert_eq!(look(late, None), Ok(expected), "it may be there, not yet collected");
 }
 
+/// What was deleted after it had expired may not be collected yet.
 #[test]
-fn what_was_deleted_after_it_had_expired_may_not_be_collected_yet() {
+fn expired_then_deleted_key_may_linger() {
     let dying = Deed::Set { filler_len: 10, life: Some(at(50)) };
     let mut ledger = written(&[(0, dying), (0, Deed::Delete)], 1);
     ledger.answer(&Value::Integer(0), at(1_100)).unwrap();

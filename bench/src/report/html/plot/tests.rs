@@ -32,7 +32,7 @@ fn data_of(figure: &str) -> Value {
 }
 
 #[test]
-fn a_line_goes_through_its_points() {
+fn line_goes_through_its_points() {
     let figure = drawn(&plot(
         vec![vec![(0.0, 0.0), (5.0, 10.0), (10.0, 5.0)]],
         Scale::Linear,
@@ -51,7 +51,7 @@ fn a_line_goes_through_its_points() {
 }
 
 #[test]
-fn a_value_without_a_place_leaves_a_gap() {
+fn value_without_a_place_leaves_a_gap() {
     let points = vec![(0.0, 1.0), (1.0, 10.0), (2.0, 0.0), (3.0, 100.0), (4.0, f64::NAN)];
     let figure = drawn(&plot(vec![points], Scale::Linear, Scale::Log));
     let path = figure.split("class=\"line\"").nth(2).unwrap().split("d=\"").nth(1).unwrap();
@@ -62,7 +62,7 @@ fn a_value_without_a_place_leaves_a_gap() {
 }
 
 #[test]
-fn an_empty_plot_says_so() {
+fn empty_plot_says_so() {
     let odd = vec![(f64::NAN, 1.0), (1.0, f64::INFINITY), (f64::NEG_INFINITY, 0.0)];
     for scale in [Scale::Linear, Scale::Log, Scale::Percentile] {
         for series in [vec![], vec![vec![]], vec![odd.clone()]] {
@@ -108,7 +108,7 @@ fn many_series_are_told_apart() {
 }
 
 #[test]
-fn a_long_series_is_thinned() {
+fn long_series_is_thinned() {
     let points = (0..200_000).map(|it| (f64::from(it), f64::from(it % 1_000))).collect();
     let figure = drawn(&plot(vec![points], Scale::Linear, Scale::Linear));
     let count = data_of(&figure)["series"][0]["points"].as_array().unwrap().len();

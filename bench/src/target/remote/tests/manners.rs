@@ -29,7 +29,7 @@ fn counting() -> (Responder, Counts) {
 }
 
 #[test]
-fn a_read_modify_write_is_one_request_of_two_commands() {
+fn read_modify_write_counts_as_one_request() {
     for pace in ["-P 16", "-P 4 --rate 50000"] {
         let (responder, counts) = counting();
         let options = format!("-n 3001 -c 3 --warmup 0s --mix rmw=0.5,get=0.5 {pace}");
@@ -45,7 +45,7 @@ fn a_read_modify_write_is_one_request_of_two_commands() {
 }
 
 #[test]
-fn a_refused_read_is_not_followed_by_a_write() {
+fn refused_read_is_not_followed_by_a_write() {
     let responder = Responder::start(|_, name| match name {
         b"GET" => Reaction::Reply(b"-ERR no\r\n"),
         _ => Reaction::Close,
@@ -57,7 +57,7 @@ fn a_refused_read_is_not_followed_by_a_write() {
 }
 
 #[test]
-fn scans_and_own_commands_are_sent_as_they_are() {
+fn scans_and_custom_commands_are_sent_verbatim() {
     let (responder, counts) = counting();
     let mut target = open_url(
         &format!("resp://{}", responder.address),
@@ -83,8 +83,9 @@ fn each_connection_begins_with_its_greeting() {
     assert_eq!((counts[&b"HELLO"[..]], counts[&b"GRIDKV"[..]]), (8, 8));
 }
 
+/// A server that wants a password is told from one that is gone.
 #[test]
-fn a_server_that_wants_a_password_is_told_from_one_that_is_gone() {
+fn missing_password_differs_from_a_dead_server() {
     let responder =
         Responder::start(|_, _| Reaction::Reply(b"-NOAUTH Authentication required.\r\n"));
     // PING is answered by the responder itself, so the greeting meets the refusal.
@@ -94,8 +95,9 @@ fn a_server_that_wants_a_password_is_told_from_one_that_is_gone() {
     assert!(text.contains("resp://USER:PASSWORD@HOST:PORT"), "{text}");
 }
 
+/// A server that refuses the greeting is told in its words.
 #[test]
-fn a_server_that_refuses_the_greeting_is_told_in_its_words() {
+fn refused_greeting_quotes_the_server() {
     let responder = Responder::start(|_, name| match name {
         b"AUTH" => Reaction::Reply(b"-WRONGPASS invalid\r\n"),
         _ => OK,
@@ -136,8 +138,9 @@ fn connections_of_a_server_that_goes_find_another() {
     assert_eq!(measurement.recorder.completed + errors.unanswered, 20_000);
 }
 
+/// A server that hangs is left for another after a while.
 #[test]
-fn a_server_that_hangs_is_left_for_another_after_a_while() {
+fn hanging_server_is_left_for_another() {
     let (good, _) = counting();
     let hanging = Responder::start(|_, _| Reaction::Reply(b""));
     let url = format!("resp://{},{}", good.address, hanging.address);
@@ -154,7 +157,7 @@ fn a_server_that_hangs_is_left_for_another_after_a_while() {
 }
 
 #[test]
-fn a_server_that_comes_back_in_time_is_loaded_on() {
+fn load_resumes_on_a_restarted_server() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let serve_some = |listener: TcpListener, count: usize, number_max: u64| {
@@ -241,8 +244,9 @@ fn tls_carries_requests_and_replies_of_any_length() {
     }
 }
 
+/// A certificate that nobody vouches for is refused unless any will do.
 #[test]
-fn a_certificate_that_nobody_vouches_for_is_refused_unless_any_will_do() {
+fn untrusted_certificate_is_refused_by_default() {
     let (address, _certificate) = start_tls();
     let text = open_url(&format!("resps://{address}"), "").err().unwrap().to_string();
     assert!(text.contains("invalid peer certificate"), "{text}");

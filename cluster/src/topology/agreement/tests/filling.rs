@@ -8,7 +8,7 @@ use crate::topology::tests::moving;
 
 /// Each change is a new epoch for all nodes.
 #[test]
-fn slots_that_are_filled_soon_after_each_other_are_told_together() {
+fn nearby_fills_are_reported_together() {
     let slot = |first: u16| Filled { first, last: first, since: 3 };
     let (mut agreement, _) = second_of_two();
     let wall = WallTime::EPOCH;
@@ -49,7 +49,7 @@ fn second_of_two_that_fill() -> (Agreement, Topology) {
 
 /// The member that should propose them may be gone.
 #[test]
-fn the_more_members_fill_slots_the_longer_each_waits_for_whom_it_told() {
+fn fill_patience_grows_with_the_fillers() {
     let (mut agreement, filling) = second_of_two_that_fill();
     let fillers = u32::try_from(filling.filler_count()).unwrap();
     assert!(fillers > 1);
@@ -91,7 +91,7 @@ fn epochs_of_filling(net: &mut Net) -> u64 {
 }
 
 #[test]
-fn what_many_members_fill_is_agreed_on_at_once() {
+fn fills_of_many_members_are_agreed_together() {
     let mut net = Net::of(9);
     // The first member has all copies so far, and each slot moves one step at a time.
     let epoch_count = epochs_of_filling(&mut net);
@@ -99,7 +99,7 @@ fn what_many_members_fill_is_agreed_on_at_once() {
 }
 
 #[test]
-fn slots_move_although_one_who_was_told_is_gone() {
+fn slots_move_although_the_gatherer_is_gone() {
     let mut net = Net::of(5);
     net.cut.push(member(2).address);
     let gone = Change::Remove(member(2).id);
@@ -110,7 +110,7 @@ fn slots_move_although_one_who_was_told_is_gone() {
 
 /// Otherwise no member would hear of them: the wish ends with the change that was voted on.
 #[test]
-fn slots_that_are_filled_during_an_attempt_are_another_wish() {
+fn fill_during_an_attempt_is_another_request() {
     let (mut agreement, filling) = second_of_two_that_fill();
     let mut now = Instant::ZERO;
     let run = filling.slots.iter().position(|run| run.waits_for(2)).unwrap();

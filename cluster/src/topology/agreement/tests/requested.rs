@@ -10,7 +10,7 @@ fn is_accept(sent: &Sent) -> bool {
 /// The members are partitioned right after the proposer has accepted its own change. No majority
 /// answers, but the vote exists, and is found when the partition heals.
 #[test]
-fn a_wish_that_was_voted_on_is_unknown_and_not_refused() {
+fn voted_request_times_out_as_unknown() {
     let mut net = Net::of(3);
     let (first, tag) = (member(1).address, Tag(1));
     net.handle(1, Input::ChangeRequest(tag, Change::Clear(77, 1)));
@@ -26,8 +26,9 @@ fn a_wish_that_was_voted_on_is_unknown_and_not_refused() {
     assert!((2..=3).all(|number| net.node(number).current() == Some(current)));
 }
 
+/// A wish that nobody was asked to vote on is refused.
 #[test]
-fn a_wish_that_nobody_was_asked_to_vote_on_is_refused() {
+fn unvoted_request_is_refused() {
     let mut net = Net::of(3);
     let (first, tag) = (member(1).address, Tag(1));
     net.cut.push(first);
@@ -42,7 +43,7 @@ fn a_wish_that_nobody_was_asked_to_vote_on_is_refused() {
 /// One epoch serves all removals wanted before members stop taking writes; a later wish also has to
 /// remove the writes since.
 #[test]
-fn many_who_want_everything_removed_are_served_at_once() {
+fn concurrent_flushes_are_served_together() {
     let mut net = Net::of(3);
     for number in 1..=20 {
         net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
@@ -56,8 +57,9 @@ fn many_who_want_everything_removed_are_served_at_once() {
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
 }
 
+/// Who wants everything removed again has what was written since removed.
 #[test]
-fn who_wants_everything_removed_again_has_what_was_written_since_removed() {
+fn second_flush_removes_the_writes_since() {
     let cleared = crate::topology::tests::topology(2, 3).after(&REMOVAL).unwrap().unwrap();
     let (change, next) = after(&cleared, &Change::Clear(1, 1)).unwrap().unwrap();
     assert_eq!((change, next.cleared_timestamp), (Change::Clear(78, 1), 78));
@@ -65,7 +67,7 @@ fn who_wants_everything_removed_again_has_what_was_written_since_removed() {
 
 /// A member that hears nothing of it goes on taking writes, perhaps with a clock that is behind.
 #[test]
-fn a_removal_is_over_when_no_clock_gives_versions_that_it_removes() {
+fn flush_ends_after_all_clocks_pass_it() {
     for (is_third_silent, expected) in [(false, 0..=20), (true, 1_000..=1_020)] {
         let mut net = Net::of(3);
         net.cut.extend(is_third_silent.then_some(member(3).address));
@@ -83,7 +85,7 @@ fn a_removal_is_over_when_no_clock_gives_versions_that_it_removes() {
 }
 
 #[test]
-fn nobody_waits_for_a_clock_that_is_wrong_by_an_hour() {
+fn flush_ignores_a_clock_wrong_by_hours() {
     let mut net = Net::of(3);
     net.cut.push(member(3).address);
     net.latest = Timestamp::from_wall(net.wall() + Duration::from_secs(3_600)).0;
@@ -94,7 +96,7 @@ fn nobody_waits_for_a_clock_that_is_wrong_by_an_hour() {
 
 /// The node finds the same again and again.
 #[test]
-fn what_a_node_wants_by_itself_is_wanted_once() {
+fn own_change_is_requested_once() {
     let (mut agreement, _) = second_of_two();
     let (one, other) = (Change::Replicas(1, 0), Change::Replicas(2, 0));
     for change in [&one, &other, &one] {
@@ -106,7 +108,7 @@ fn what_a_node_wants_by_itself_is_wanted_once() {
 /// A vote ends when another change is decided for its epoch: if the wish then finds no majority for
 /// its next attempt, it is refused.
 #[test]
-fn a_vote_ends_with_the_epoch_it_was_about() {
+fn vote_ends_with_the_epoch_it_was_about() {
     let mut net = Net::of(3);
     let (first, second) = (member(1).address, member(2).address);
     net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1)));
@@ -128,8 +130,9 @@ fn a_vote_ends_with_the_epoch_it_was_about() {
     }
 }
 
+/// A wish of a node that is no member is refused in time.
 #[test]
-fn a_wish_of_a_node_that_is_no_member_is_refused_in_time() {
+fn nonmembers_request_is_refused_in_time() {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
     let wall = WallTime::from_millis(1_000_000);
     agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
@@ -146,7 +149,7 @@ fn a_wish_of_a_node_that_is_no_member_is_refused_in_time() {
 /// Seed 0x43a647: six members tried to complete a change that a seventh had left behind. Each
 /// attempt waited a while for the seventh, and was stopped by the next one, for ever.
 #[test]
-fn another_s_attempt_is_let_alone_until_it_is_known_what_came_of_it() {
+fn foreign_attempt_is_awaited_until_decided() {
     let is_begun = |agreement: &mut Agreement| {
         let is_ask = |output: &AgreementOutput| {
             matches!(output, AgreementOutput::Ask(_, Request::Prepare { .. }))

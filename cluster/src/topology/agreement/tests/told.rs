@@ -22,7 +22,7 @@ fn answer(agreement: &mut Agreement, from: u16, answer: Answer) -> Vec<Agreement
 
 /// Another cluster may have got the address of a member.
 #[test]
-fn a_topology_of_another_cluster_is_not_taken_in() {
+fn topology_of_another_cluster_is_not_taken_in() {
     let (mut agreement, base) = second_of_two();
     let other = Topology { cluster: base.cluster + 1, epoch: base.epoch + 1, ..base.clone() };
     let told = Answer::Told(News::Whole(Box::new(other)));
@@ -33,15 +33,16 @@ fn a_topology_of_another_cluster_is_not_taken_in() {
 
 /// A proposer that was away, or has just started, prevails without a refusal first.
 #[test]
-fn a_ballot_lies_above_the_time_of_day_and_below_where_there_are_no_more() {
+fn ballot_lies_between_wall_time_and_maximum() {
     for (millis, timestamp) in [(0, 1), (5, (5 << 16) + 1), (1 << 47, Ballot::TIMESTAMP_MAX)] {
         let (_, _, ballot) = proposer(WallTime::from_millis(millis));
         assert_eq!(ballot, Ballot { timestamp, proposer: member(2).id });
     }
 }
 
+/// Who lacks what holds is told and asked for a vote only if it has one.
 #[test]
-fn who_lacks_what_holds_is_told_and_asked_for_a_vote_only_if_it_has_one() {
+fn lagging_member_votes_only_if_a_voter() {
     let (mut agreement, base, _) = proposer(WallTime::EPOCH);
     let tell = Request::Tell(News::Whole(Box::new(base)));
     let expected = [AgreementOutput::Ask(member(3).address, tell)];
@@ -51,7 +52,7 @@ fn who_lacks_what_holds_is_told_and_asked_for_a_vote_only_if_it_has_one() {
 /// Seed 0x48a369: a machine was replaced by one with the same address. A member that did not know this yet took
 /// the new machine's vote for that of the old one, which had voted otherwise. So one epoch had two topologies.
 #[test]
-fn a_newcomer_at_the_address_of_a_member_has_not_its_vote() {
+fn newcomer_inherits_no_vote_by_address() {
     let (mut agreement, _, ballot) = proposer(WallTime::EPOCH);
     answer(&mut agreement, 2, promised_by(2, ballot));
     assert_eq!(answer(&mut agreement, 1, promised_by(3, ballot)), []);
@@ -68,7 +69,7 @@ fn a_newcomer_at_the_address_of_a_member_has_not_its_vote() {
 
 /// A refusal may be late, and a member that is asked twice refuses the second time.
 #[test]
-fn an_attempt_is_ended_by_a_later_one_and_by_no_other_refusal() {
+fn attempt_ends_only_by_a_later_ballot() {
     let (mut agreement, _, ballot) = proposer(WallTime::EPOCH);
     let refused = |timestamp| Answer::Refused(Ballot { timestamp, ..ballot });
     for timestamp in [ballot.timestamp - 1, ballot.timestamp] {
@@ -81,7 +82,7 @@ fn an_attempt_is_ended_by_a_later_one_and_by_no_other_refusal() {
 
 /// The members may have removed everything for this wish, but not as it wanted.
 #[test]
-fn what_came_of_a_removal_is_unknown_when_another_was_decided_in_its_place() {
+fn superseded_flush_is_unknown() {
     let (mut agreement, base, ballot) = proposer(WallTime::EPOCH);
     for from in [1, 2] {
         answer(&mut agreement, from, promised_by(from, ballot));
@@ -101,7 +102,7 @@ fn what_came_of_a_removal_is_unknown_when_another_was_decided_in_its_place() {
 
 /// Only the proposer has to assume that its vote may have led to the removal.
 #[test]
-fn a_wish_that_nobody_voted_on_is_refused_also_after_everything_was_removed() {
+fn unvoted_request_is_refused_after_a_flush() {
     let (mut agreement, base) = second_of_two();
     let change_request = Input::ChangeRequest(Tag(1), Change::Replicas(1, 0));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, change_request);
@@ -113,7 +114,7 @@ fn a_wish_that_nobody_voted_on_is_refused_also_after_everything_was_removed() {
 
 /// The changes that led to this topology are not known here.
 #[test]
-fn who_knows_what_held_before_a_topology_that_came_as_a_whole_is_told_that_one() {
+fn whole_topology_is_passed_on_whole() {
     let (mut agreement, base) = second_of_two();
     let change = Change::Replicas(1, 0);
     let next = base.after(&change).unwrap().unwrap();
@@ -129,8 +130,9 @@ fn who_knows_what_held_before_a_topology_that_came_as_a_whole_is_told_that_one()
     assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(1), Answer::Told(whole))]);
 }
 
+/// A newcomer is let in after whatever else was decided.
 #[test]
-fn a_newcomer_is_let_in_after_whatever_else_was_decided() {
+fn newcomer_joins_after_other_decisions() {
     let (mut agreement, base) = second_of_two();
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(Via(1), join(3)));
     let change = Change::Replicas(1, 0);
@@ -143,7 +145,7 @@ fn a_newcomer_is_let_in_after_whatever_else_was_decided() {
 
 /// The node asks again and again, and an operator should see the reason.
 #[test]
-fn who_was_not_let_in_in_time_is_told_why_once() {
+fn admission_timeout_is_explained_once() {
     let (mut agreement, _) = second_of_two();
     let mut now = Instant::ZERO;
     let mut answers = Vec::new();

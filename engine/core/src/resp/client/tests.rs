@@ -48,7 +48,7 @@ fn every_type_is_read() {
 }
 
 #[test]
-fn a_scan_tells_errors_nulls_and_pushes_apart() {
+fn scan_tells_errors_nulls_and_pushes_apart() {
     for (input, kind) in [
         ("+OK\r\n", ReplyKind::Value),
         ("-ERR\r\n", ReplyKind::Error),
@@ -94,7 +94,7 @@ fn malformed_replies_are_refused() {
 }
 
 #[test]
-fn depth_costs_a_scan_nothing_and_is_bounded_for_values() {
+fn nesting_is_bounded_only_for_values() {
     let nested = |depth: usize| format!("{}:1\r\n", "*1\r\n".repeat(depth));
     let deep = nested(1_000_000);
     assert_eq!(scan_reply(deep.as_bytes()).unwrap().unwrap().len, deep.len());
@@ -113,7 +113,7 @@ fn announced_lengths_are_only_waited_for() {
 
 /// Bytes that were read are overwritten, so reading them again would end in an error.
 #[test]
-fn what_was_scanned_is_not_scanned_again() {
+fn scan_resumes_without_rescanning() {
     let mut stream = Vec::new();
     let mut reply = Reply::new(&mut stream, Protocol::Resp3);
     reply.map(500);
@@ -132,7 +132,7 @@ fn what_was_scanned_is_not_scanned_again() {
 }
 
 #[test]
-fn a_large_bulk_in_small_pieces_is_looked_at_twice() {
+fn fragmented_bulk_is_looked_at_twice() {
     let mut stream = Vec::new();
     Reply::new(&mut stream, Protocol::Resp2).bulk(&vec![b'v'; 1 << 20]);
     let mut scanner = ReplyScanner::new();
@@ -198,7 +198,7 @@ fn values() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn what_the_server_writes_is_what_the_client_reads(value in values()) {
+    fn client_reads_what_the_server_writes(value in values()) {
         let mut out = Vec::new();
         write_value(&mut Reply::new(&mut out, Protocol::Resp3), &value);
         let len = out.len();
@@ -206,14 +206,14 @@ proptest! {
     }
 
     #[test]
-    fn the_old_version_is_scanned_whole_too(value in values()) {
+    fn old_version_is_scanned_whole_too(value in values()) {
         let mut out = Vec::new();
         write_value(&mut Reply::new(&mut out, Protocol::Resp2), &value);
         prop_assert_eq!(scan_reply(&out).unwrap().unwrap().len, out.len());
     }
 
     #[test]
-    fn every_split_of_a_reply_ends_at_the_same_place(
+    fn every_split_of_reply_ends_at_same_place(
         value in values(), cuts in prop::collection::vec(0usize..2000, 0..20)
     ) {
         let mut out = Vec::new();

@@ -59,7 +59,7 @@ fn encode(arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
 }
 
 #[test]
-fn requests_in_one_buffer_are_found_one_after_another() {
+fn pipelined_requests_are_parsed_in_order() {
     let stream = b"*2\r\n$3\r\nGET\r\n$3\r\nkey\r\nPING\r\n*0\r\n*1\r\n$4\r\nQUIT\r\n";
     let words = |words: &[&str]| words.iter().map(|it| it.as_bytes().to_vec()).collect::<Vec<_>>();
     let expected = vec![words(&["GET", "key"]), words(&["PING"]), words(&["QUIT"])];
@@ -96,7 +96,7 @@ fn refusals_are_worded_as_in_redis() {
 }
 
 #[test]
-fn lines_without_an_end_are_refused_at_64_kib() {
+fn lines_without_end_are_refused_at_64_kib() {
     let long = [b'A'; 65_536];
     for (start, text) in [
         (&b"\0"[..], "Protocol error: too big inline request"),
@@ -112,7 +112,7 @@ fn lines_without_an_end_are_refused_at_64_kib() {
 }
 
 #[test]
-fn hostile_numbers_are_refused_as_soon_as_their_line_ends() {
+fn hostile_numbers_fail_at_their_line_end() {
     for number in
         ["+1", " 1", "1 ", "01", "00", "-0", "", "99999999999999999999", "0x1", "1e3", "1,0"]
     {
@@ -160,8 +160,9 @@ fn strangers_may_send_ten_arguments_of_16_kib() {
     }
 }
 
+/// Lengths that no offset reaches are refused under any limits.
 #[test]
-fn lengths_that_no_offset_reaches_are_refused_under_any_limits() {
+fn unaddressable_lengths_are_always_refused() {
     let limits = Limits::new(usize::MAX, usize::MAX);
     for length in ["2147483647", "9223372036854775807"] {
         let text = error_of(format!("*1\r\n${length}\r\n").as_bytes(), &limits);
@@ -170,7 +171,7 @@ fn lengths_that_no_offset_reaches_are_refused_under_any_limits() {
 }
 
 #[test]
-fn an_idle_parser_holds_nothing() {
+fn idle_parser_holds_nothing() {
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     let stream = encode(&["GET", "key"]);
     for end in [0, 7, stream.len(), 0] {
@@ -190,7 +191,7 @@ fn announced_numbers_allocate_nothing() {
 
 /// Bytes that were read are overwritten, so reading them again would end in an error.
 #[test]
-fn what_was_read_is_not_read_again() {
+fn parser_resumes_without_rereading() {
     let value = vec![b'v'; 100_000];
     let stream = encode(&[b"SET", &b"key"[..], &value, b"PX", b"1000"]);
     let mut seen = stream.clone();
@@ -209,7 +210,7 @@ fn what_was_read_is_not_read_again() {
 
 /// Between two calls the cursor moves on, or the parser has answered without looking.
 #[test]
-fn a_large_bulk_in_small_pieces_is_looked_at_twice() {
+fn fragmented_bulk_is_looked_at_twice() {
     let stream = encode(&[b"SET", &b"key"[..], &vec![b'v'; 16 << 20]]);
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     let mut input_lens_min = Vec::new();
@@ -224,7 +225,7 @@ fn a_large_bulk_in_small_pieces_is_looked_at_twice() {
 }
 
 #[test]
-fn a_line_in_small_pieces_is_searched_once() {
+fn line_in_small_pieces_is_searched_once() {
     for start in [&b"*1\r\n$"[..], b"*", b"ECHO "] {
         let stream = [start, &[b'1'; 1000]].concat();
         let mut parser = Parser::new();
@@ -236,7 +237,7 @@ fn a_line_in_small_pieces_is_searched_once() {
 }
 
 #[test]
-fn a_million_arguments_trickle_in() {
+fn million_arguments_trickle_in() {
     let stream = encode(&vec!["k"; 1_000_000]);
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     for end in (100..stream.len()).step_by(100) {
@@ -296,7 +297,7 @@ fn hostile_streams() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn what_a_client_encodes_is_what_the_parser_finds(
+    fn parser_reads_what_the_client_encodes(
         requests in prop::collection::vec(
             prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 1..15), 1..5)
     ) {
@@ -327,7 +328,7 @@ proptest! {
     }
 
     #[test]
-    fn every_split_of_hostile_bytes_gives_the_same_error(
+    fn every_split_of_hostile_bytes_gives_same_error(
         stream in hostile_streams(), cuts in prop::collection::vec(0usize..200, 0..20)
     ) {
         let limits = Limits { inline_bytes_max: 24, ..Limits::new(2000, 5000) };

@@ -121,7 +121,7 @@ fn a_cluster_mends_after_faults(seed: u64) {
 }
 
 #[test]
-fn a_cluster_mends_after_any_faults() {
+fn cluster_mends_after_any_faults() {
     for seed in 0..300 {
         a_cluster_mends_after_faults(seed);
     }

@@ -31,7 +31,7 @@ fn agrees(simulation: &mut Simulation, time_max: Duration) -> Duration {
 }
 
 #[test]
-fn a_killed_node_of_three_is_declared_dead_within_three_seconds() {
+fn killed_node_is_dead_within_three_seconds() {
     let mut worst = Duration::ZERO;
     for seed in 0..300 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 3);
@@ -64,7 +64,7 @@ fn members_without_datagrams_live_by_their_links() {
 }
 
 #[test]
-fn an_idle_cluster_sends_probes_and_an_exchange_now_and_then() {
+fn idle_cluster_sends_only_probes_and_exchanges() {
     let mut simulation = Simulation::cluster(Options::lan(1), 3);
     simulation.run_for(SECOND * 5);
     let before = simulation.stats();
@@ -91,7 +91,7 @@ fn one_joins_through_any_member() {
 }
 
 #[test]
-fn the_order_in_which_nodes_start_does_not_matter() {
+fn order_in_which_nodes_start_does_not_matter() {
     let mut simulation = Simulation::new(Options::lan(3));
     // The seed of both starts an hour after them.
     for _ in 0..2 {
@@ -121,7 +121,7 @@ fn halves_that_were_started_apart_find_together() {
 }
 
 #[test]
-fn a_partition_heals_by_itself_and_kills_nobody_again() {
+fn partition_heals_by_itself_and_kills_nobody_again() {
     for count in [3, 10, 40] {
         let mut simulation = Simulation::cluster(Options::lan(5), count);
         for node in 0..count {
@@ -139,7 +139,7 @@ fn a_partition_heals_by_itself_and_kills_nobody_again() {
 }
 
 #[test]
-fn halves_of_a_small_cluster_find_together_in_seconds() {
+fn halves_of_small_cluster_find_together_in_seconds() {
     for seed in 0..20 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 5);
         (2..5).for_each(|node| simulation.set_side(node, 1));
@@ -151,7 +151,7 @@ fn halves_of_a_small_cluster_find_together_in_seconds() {
 }
 
 #[test]
-fn a_partition_that_outlasts_memory_heals_through_the_seeds() {
+fn partition_that_outlasts_memory_heals_through_the_seeds() {
     let config = Config { forget_after: SECOND * 30, ..Config::lan() };
     let mut simulation = Simulation::cluster(Options { config, ..Options::lan(6) }, 5);
     simulation.set_side(4, 1);
@@ -162,8 +162,9 @@ fn a_partition_that_outlasts_memory_heals_through_the_seeds() {
     agrees(&mut simulation, SECOND * 10);
 }
 
+/// A node that forgot all and is forgotten comes back without seeds.
 #[test]
-fn a_node_that_forgot_all_and_is_forgotten_comes_back_without_seeds() {
+fn forgotten_node_returns_without_seeds() {
     let config = Config { forget_after: SECOND * 30, ..Config::lan() };
     let mut simulation = Simulation::cluster(Options { config, ..Options::lan(6) }, 5);
     simulation.input(4, Input::Join(&[]));
@@ -177,8 +178,9 @@ fn a_node_that_forgot_all_and_is_forgotten_comes_back_without_seeds() {
     agrees(&mut simulation, Config::lan().exchange_interval * 3);
 }
 
+/// A node restarts at once at its own or another address.
 #[test]
-fn a_node_restarts_at_once_at_its_own_or_another_address() {
+fn node_restarts_at_any_address() {
     for (seed, address) in [(7, 2), (8, 9)] {
         let mut simulation = Simulation::cluster(Options::lan(seed), 5);
         simulation.run_for(SECOND * 5);
@@ -196,7 +198,7 @@ fn a_node_restarts_at_once_at_its_own_or_another_address() {
 }
 
 #[test]
-fn a_node_whose_clock_was_set_back_comes_back_too() {
+fn node_returns_with_an_earlier_clock() {
     for address in [2, 9] {
         let mut simulation = Simulation::cluster(Options::lan(9), 5);
         simulation.run_for(SECOND * 5);
@@ -216,8 +218,9 @@ fn a_node_whose_clock_was_set_back_comes_back_too() {
     }
 }
 
+/// A node that was asleep believes nobody dead and is taken back.
 #[test]
-fn a_node_that_was_asleep_believes_nobody_dead_and_is_taken_back() {
+fn paused_node_blames_nobody_and_returns() {
     for seed in 10..20 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 5);
         simulation.run_for(SECOND * 5);
@@ -234,7 +237,7 @@ fn a_node_that_was_asleep_believes_nobody_dead_and_is_taken_back() {
 }
 
 #[test]
-fn a_short_sleep_is_no_death() {
+fn short_sleep_is_no_death() {
     let mut simulation = Simulation::cluster(Options::lan(21), 5);
     for _ in 0..20 {
         simulation.run_for(SECOND * 5);
@@ -262,7 +265,7 @@ fn newcomers_never_hear_of_the_dead() {
 }
 
 #[test]
-fn one_who_slept_through_a_death_brings_no_ghost() {
+fn one_who_slept_through_death_brings_no_ghost() {
     let config = Config { forget_after: SECOND * 20, ..Config::lan() };
     let mut simulation = Simulation::cluster(Options { config, ..Options::lan(23) }, 6);
     simulation.run_for(SECOND * 5);
@@ -279,7 +282,7 @@ fn one_who_slept_through_a_death_brings_no_ghost() {
 }
 
 #[test]
-fn a_leave_is_known_quickly_and_is_no_death() {
+fn leave_is_known_quickly_and_is_no_death() {
     let mut simulation = Simulation::cluster(Options::lan(24), 20);
     simulation.run_for(SECOND * 5);
     simulation.take_happenings();
@@ -292,8 +295,9 @@ fn a_leave_is_known_quickly_and_is_no_death() {
     assert_eq!(deaths(&simulation.take_happenings()), 0);
 }
 
+/// Of two processes with one identity the later is told.
 #[test]
-fn of_two_processes_with_one_identity_the_later_is_told() {
+fn later_duplicate_identity_is_told() {
     for loss_percent in [0, 20] {
         let options = Options { loss_percent, ..Options::lan(25) };
         let mut simulation = Simulation::cluster(options, 4);
@@ -311,13 +315,14 @@ fn of_two_processes_with_one_identity_the_later_is_told() {
 }
 
 #[test]
-fn two_hundred_nodes_that_start_at_once_agree_soon() {
+fn two_hundred_nodes_agree_soon() {
     let joined = join(Options::lan(26), 200);
     assert!(joined.agreed_after < SECOND * 20, "{joined:?}");
 }
 
+/// A tenth of all datagrams may be lost without a death.
 #[test]
-fn a_tenth_of_all_datagrams_may_be_lost_without_a_death() {
+fn ten_percent_loss_kills_nobody() {
     for seed in 27..32 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 3);
         simulation.set_loss(10);
@@ -343,7 +348,7 @@ fn one_seed_is_one_story() {
 
 /// Gossip alone would take a minute for a thousand nodes: a datagram holds some thirty claims.
 #[test]
-fn many_nodes_that_start_at_once_know_each_other_in_seconds() {
+fn mass_start_converges_in_seconds() {
     let joined = join(Options::lan(25), 150);
     assert!(joined.agreed_after < SECOND * 4, "{joined:?}");
     assert!(joined.newcomer_after < SECOND * 2, "{joined:?}");
