@@ -100,7 +100,7 @@ impl Draft {
     /// The mutation, with the version of the last stamp; [`Version::ZERO`] before the first.
     #[must_use]
     pub fn mutation(&self) -> Mutation<'_> {
-        access(&self.0).expect("it was encoded here")
+        access(&self.0).expect("a local archive is valid")
     }
 
     /// Returns the archive with this version. An archive handed out with another version keeps it:
@@ -154,7 +154,7 @@ pub fn encode_into<const ALIGNMENT: usize>(
 ) {
     let Mutation { key, value, version, expires_at } = *mutation;
     assert!(key.len() <= KEY_LEN_MAX);
-    let key_len = u32::try_from(key.len()).expect("it has 24 bits");
+    let key_len = u32::try_from(key.len()).expect("a key's length has 24 bits");
     let flags = if value.is_some() { HAS_VALUE } else { 0 }
         | if expires_at.is_some() { HAS_EXPIRY } else { 0 };
     let expiry = expires_at.map_or(0, WallTime::as_millis);

@@ -234,7 +234,7 @@ impl Collector {
 }
 
 fn send(answer: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
-    let results = results.into_iter().map(|it| it.expect("none is left")).collect();
+    let results = results.into_iter().map(|it| it.expect("each item has a result")).collect();
     // The receiver may have been dropped.
     let _ = answer.send(results);
 }
@@ -318,7 +318,7 @@ impl Job for Late {
 
     fn finish(self: Box<Self>, end: Result<(), Error>) {
         let Self { slot, result, collector, .. } = *self;
-        let result = end.and_then(|()| result.expect("it has run"));
+        let result = end.and_then(|()| result.expect("the job has run"));
         lock(&collector).take(slot, result);
     }
 }

@@ -246,7 +246,7 @@ impl Changes {
     }
 
     fn followed(&self) -> &Followed {
-        self.node.followed.as_ref().expect("it is followed")
+        self.node.followed.as_ref().expect("the node keeps its changes")
     }
 
     /// Whether there is a change to see.
@@ -300,7 +300,7 @@ impl Changes {
         if let Some(shard) = self.lagged.pop() {
             return Some(see(FollowedItem::Lagged(shard)));
         }
-        let followed = self.node.followed.as_ref().expect("it is followed");
+        let followed = self.node.followed.as_ref().expect("the node keeps its changes");
         let shard_count = self.next.len();
         for _ in 0..shard_count {
             let shard = self.turn;
@@ -331,7 +331,7 @@ impl Changes {
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
             let node = Arc::clone(&self.node);
-            let followed = node.followed.as_ref().expect("it is followed");
+            let followed = node.followed.as_ref().expect("the node keeps its changes");
             // Read before the changes, so that none before the end is missed.
             let is_over = followed.is_over.load(Ordering::Acquire);
             if let Some(change) = self.try_next() {

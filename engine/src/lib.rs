@@ -465,7 +465,7 @@ impl Builder {
         let registries = (self.registry, self.transports);
         let (threads, hosted) = Threads::start(self.config, registries, self.services, true)?;
         let engine = Engine { admin: None, threads };
-        let mut core = LocalCore::new(engine, hosted.expect("all cores have started"));
+        let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
         core.engine_mut().start_admin(admin)?;
         Ok(core)
     }

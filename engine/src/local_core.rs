@@ -58,18 +58,18 @@ impl LocalCore {
     /// The engine, for its addresses and for handles for other threads.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        self.engine.as_ref().expect("it is shut down when this goes")
+        self.engine.as_ref().expect("the engine lives until drop")
     }
 
     pub(crate) fn engine_mut(&mut self) -> &mut Engine {
-        self.engine.as_mut().expect("it is shut down when this goes")
+        self.engine.as_mut().expect("the engine lives until drop")
     }
 
     /// This core's keys, without a hop. Calls that have to wait for a disk or another core need
     /// [`LocalCore::wait_for`]; [`Local::with`] never does.
     #[must_use]
     pub fn local(&self) -> &Local {
-        self.local.as_ref().expect("it is given up when this goes")
+        self.local.as_ref().expect("the shard access lives until drop")
     }
 
     /// Gives the core one turn, which serves clients, other cores, disks and tasks of the service. Returns how long
@@ -106,7 +106,7 @@ impl LocalCore {
         std::thread::scope(|scope| {
             let stop = scope.spawn(move || engine.shutdown());
             self.hosted.finish();
-            stop.join().expect("what a core does wrong ends on that core")
+            stop.join().expect("the shutdown thread does not panic")
         })
     }
 }

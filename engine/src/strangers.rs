@@ -205,7 +205,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
             let oldest = self.by_age.values().next().copied();
             let is_late = |key: &K| self.all[key].since + self.rules.patience <= now;
             let key = oldest.filter(is_late).or_else(|| self.silent.values().next().copied());
-            let key = key.expect("one of them is due");
+            let key = key.expect("a peer is due");
             self.remove(key);
             gone.push(key);
         }

@@ -24,7 +24,7 @@ const PORTS_PER_PROCESS: u32 = 64;
 pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
     static ASKED_COUNT: AtomicU32 = AtomicU32::new(0);
     let ports = ports_outside(&chosen_by_kernel());
-    let port_count = u32::try_from(ports.len()).expect("there are 65,536 ports");
+    let port_count = u32::try_from(ports.len()).expect("the number of ports fits 32 bits");
     let first = std::process::id().wrapping_mul(PORTS_PER_PROCESS);
     for _ in 0..port_count {
         let index = first.wrapping_add(ASKED_COUNT.fetch_add(1, Ordering::Relaxed)) % port_count;

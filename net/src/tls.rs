@@ -288,7 +288,7 @@ impl Secure {
     /// Never: writing to memory does not fail.
     #[must_use]
     pub fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
-        self.connection.writer().write_all(plain).expect("it has no bound");
+        self.connection.writer().write_all(plain).expect("the TLS buffer is unbounded");
         self.take_output()
     }
 

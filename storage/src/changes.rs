@@ -113,7 +113,7 @@ impl ChangeReader {
             Read::Overrun { oldest } => return Seen::Overrun { oldest },
         }
         let (kind, archive) = into.split_first().expect("no entry is empty");
-        let mutation = mutation::access(archive).expect("it was encoded here");
+        let mutation = mutation::access(archive).expect("a local archive is valid");
         if *kind == CLEARED { Seen::Cleared(mutation.version) } else { Seen::Changed(mutation) }
     }
 

@@ -45,7 +45,7 @@ impl Stretch {
     pub fn part_of(self, token: Token) -> usize {
         assert!(self.contains(token));
         let part = (token.0 - self.first.0) / self.part_len();
-        usize::try_from(part).expect("there are few parts")
+        usize::try_from(part).expect("the number of parts fits usize")
     }
 
     /// The part at an index; `None` when the range is too short to have it.

@@ -451,7 +451,7 @@ impl AntiEntropy {
             pass.rest(self.rests_until);
         }
         let ComparisonAnswer::Records(records) = answer else {
-            unreachable!("nothing else is merged")
+            unreachable!("only records are merged")
         };
         // Replies to a merge carry a number of their own.
         self.request += 1;
@@ -585,7 +585,7 @@ impl AntiEntropy {
     }
 
     fn ask(&mut self, now: Instant, versions: &impl Versions) {
-        let (_, pass) = self.pass.as_mut().expect("there is one");
+        let (_, pass) = self.pass.as_mut().expect("a pass is under way");
         let question = pass.ask(now, versions);
         self.stats.questions += 1;
         self.request += 1;
@@ -618,7 +618,10 @@ impl AntiEntropy {
         }
         let Some(((.., at), node)) = next else { return self.schedule() };
         let Section { stretch, since, ref peers, .. } = self.sections[at];
-        let peer = peers.iter().find(|peer| peer.node == node).expect("it was just found");
+        let peer = peers
+            .iter()
+            .find(|peer| peer.node == node)
+            .expect("the compared peer is in its section");
         let Some(member) = view.topology.by_node(node) else { return };
         let pass = Pass::new(
             (node, member.shard_count),
@@ -640,7 +643,7 @@ impl AntiEntropy {
         let (is_behind, section) = (self.is_behind(), &mut self.sections[at]);
         let is_lacking = is_behind || section.is_to_be_filled(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
-        let peer = peer.expect("it was compared with");
+        let peer = peer.expect("the compared peer is in its section");
         if let PassProgress::Done { is_whole } = ended {
             self.stats.compared += 1;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
@@ -688,6 +691,7 @@ fn can_ask(view: &View, node: NodeId) -> bool {
 
 /// A timestamp early enough that all writes up to it had arrived.
 fn before(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
-    let margin = u64::try_from((MARGIN + drift_max).as_millis()).expect("it is short");
+    let margin = u64::try_from((MARGIN + drift_max).as_millis())
+        .expect("the margin fits 64 bits of milliseconds");
     Timestamp(timestamp.0.saturating_sub(margin << 16))
 }

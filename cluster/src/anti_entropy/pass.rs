@@ -125,7 +125,7 @@ impl Pass {
     /// When no range is left, or a question is outstanding.
     pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> Question {
         assert!(self.asked.is_none(), "one question at a time");
-        let Todo { mut stretch, differs } = self.todo.pop().expect("there is something to ask");
+        let Todo { mut stretch, differs } = self.todo.pop().expect("the pass has a range left");
         let mut split = |stretch: &mut Stretch, last: Token| {
             if let Some(rest) = last.next().and_then(|first| Stretch::new(first, stretch.last)) {
                 self.todo.push(Todo { stretch: rest, differs });

@@ -206,7 +206,7 @@ pub(super) fn sections(
 /// The last token that a section with token `first` may have.
 fn bound(first: Token, slots_max: u16) -> Token {
     let slot = first.slot().number() | (slots_max - 1);
-    crate::token::Slot::new(slot).expect("it is one of as many slots as a power of two").last()
+    crate::token::Slot::new(slot).expect("a section ends at a valid slot").last()
 }
 
 #[cfg(test)]

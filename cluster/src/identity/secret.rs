@@ -24,7 +24,7 @@ pub fn cluster_key(secret: &str, cluster: &str) -> Identity {
     let argon2 = Argon2::new(
         Algorithm::Argon2id,
         Version::V0x13,
-        params.expect("they are within RFC 9106's bounds"),
+        params.expect("the parameters are within RFC 9106's bounds"),
     );
     let mut key = [0; KEY_BYTES];
     let derived =

@@ -356,10 +356,10 @@ impl Member {
     /// writes only the last is done: it contains the others.
     fn on_kept(&mut self) {
         let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Keep(_));
-        let mut held = self.held.take().expect("something was to be kept");
+        let mut held = self.held.take().expect("outputs are held during a write");
         if let Some(first) = held.iter().position(is_keep) {
-            let last = held.iter().rposition(is_keep).expect("there is a first");
-            let last = held.remove(last).expect("it was just seen");
+            let last = held.iter().rposition(is_keep).expect("a write is among the held outputs");
+            let last = held.remove(last).expect("a write is among the held outputs");
             let mut waiting = held.split_off(first);
             waiting.retain(|output| !is_keep(output));
             held.push_back(last);

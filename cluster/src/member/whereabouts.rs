@@ -109,7 +109,7 @@ impl Member {
             self.whereabouts.install(before, &agreed, is_live);
         }
         self.agreed = Some(Arc::new(agreed));
-        self.present_topology().expect("it was just set")
+        self.present_topology().expect("the topology is set")
     }
 
     /// Reports the state with the present addresses.

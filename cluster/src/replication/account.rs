@@ -34,7 +34,7 @@ impl Account {
 impl Drop for Charge {
     fn drop(&mut self) {
         let left = self.account.get().checked_sub(self.bytes);
-        self.account.set(left.expect("what is given back was charged"));
+        self.account.set(left.expect("the account covers its charges"));
     }
 }
 

@@ -103,7 +103,7 @@ impl CatchUp {
         outstanding: usize,
     ) {
         assert!(outstanding <= BATCH_COUNT);
-        let feed = self.feeds.get_mut(&peer).expect("it was due");
+        let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
         assert!(
             feed.from.is_some_and(|from| from <= next),
             "a batch goes on where the log was left"
@@ -130,8 +130,8 @@ impl CatchUp {
     }
 
     fn finish(&mut self, now: Instant, peer: NodeId) {
-        let feed = self.feeds.get_mut(&peer).expect("it has a batch");
-        let batch = feed.batch.take().expect("it is under way");
+        let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
+        let batch = feed.batch.take().expect("the peer has a batch");
         assert_eq!(batch.outstanding, 0, "all of it was heard of");
         if batch.has_failed {
             feed.resume_at = now + PAUSE;

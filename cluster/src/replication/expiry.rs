@@ -39,12 +39,12 @@ pub(super) fn is_over(record: &Mutation<'_>, wall: WallTime) -> bool {
 
 /// The expiry of an archived record, past or future.
 pub(super) fn expiry_of(record: Option<&Archive>) -> Option<WallTime> {
-    mutation::access(record?).expect("it was encoded here").expires_at
+    mutation::access(record?).expect("a local archive is valid").expires_at
 }
 
 /// True when an archived record has expired by this clock; false without a record.
 pub(super) fn is_archive_over(record: Option<&Archive>, wall: WallTime) -> bool {
-    record.is_some_and(|it| is_over(&mutation::access(it).expect("it was encoded here"), wall))
+    record.is_some_and(|it| is_over(&mutation::access(it).expect("a local archive is valid"), wall))
 }
 
 /// The record as a client may see it: without its value when it has expired.
@@ -52,8 +52,8 @@ pub(super) fn judged(record: Option<Archive>, wall: WallTime) -> Option<Archive>
     if !is_archive_over(record.as_ref(), wall) {
         return record;
     }
-    let record = record.expect("nothing is not over");
-    let over = mutation::access(&record).expect("it was encoded here");
+    let record = record.expect("an expired record exists");
+    let over = mutation::access(&record).expect("a local archive is valid");
     Some(Rc::new(mutation::encode(&Mutation { value: None, ..over })))
 }
 

@@ -413,7 +413,7 @@ impl Replica {
         }
         self.by_version.insert((ballot, key.into()));
         if self.by_key.len() > PROMISE_COUNT_MAX {
-            let (version, key) = self.by_version.pop_first().expect("there are many");
+            let (version, key) = self.by_version.pop_first().expect("a promise is kept");
             self.by_key.remove(&key);
             self.floor = self.floor.max(version);
         }

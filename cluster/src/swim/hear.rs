@@ -186,7 +186,7 @@ impl Swim {
     fn doubt(&mut self, claim: &Claim, way: Way) {
         let id = claim.member.id;
         let member = Member { state: State::Suspect, ..claim.member };
-        let known = self.roster.rank(id).expect("it is believed alive");
+        let known = self.roster.rank(id).expect("the member is in the roster");
         if member.rank() > known {
             self.set(&self.claim_of(member), way);
         }
@@ -215,7 +215,7 @@ impl Swim {
         } else {
             self.set(&claim, Way::News);
         }
-        let suspicion = self.suspicions.get_mut(&id).expect("it was set");
+        let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
         let is_told = self.config.is_lifeguard && !suspicion.is_own;
         suspicion.is_own |= is_told;
         if is_told {
@@ -250,7 +250,7 @@ impl Swim {
 
     /// Tells a member its state as known here.
     pub(super) fn tell(&mut self, id: MemberId) {
-        let member = *self.roster.get(id).expect("one tells members");
+        let member = *self.roster.get(id).expect("the member is in the roster");
         let claim = self.claim_of(member);
         self.send(member.address, Body::Correction, &[claim]);
     }
@@ -259,7 +259,7 @@ impl Swim {
         let over = |it: &Suspicion| it.deadline(&self.config) <= self.now;
         let ended = self.suspicions.iter().filter(|(_, it)| over(it)).map(|(id, _)| *id);
         for id in ended.collect::<Vec<_>>() {
-            let suspicion = self.suspicions.get_mut(&id).expect("it was just listed");
+            let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
             if !suspicion.is_asked {
                 // The others that suspect it may not get its datagrams.
                 suspicion.postpone(self.config.probe_interval);

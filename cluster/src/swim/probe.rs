@@ -140,7 +140,7 @@ impl Swim {
         {
             self.on_answered();
         } else if self.probes.relays.get(&nonce).is_some_and(|it| it.target == from) {
-            let relay = self.probes.relays.remove(&nonce).expect("it was there");
+            let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             self.send(relay.requester, Body::RelayedAck { nonce: relay.requester_nonce }, &[]);
         } else if self.probes.recall == Some((from, nonce)) {
             // The member came back, perhaps with all others on its side of a partition.
@@ -203,7 +203,7 @@ impl Swim {
         let expired = |it: &Relay| it.expires_at <= self.now;
         let ended = self.probes.relays.iter().filter(|(_, it)| expired(it)).map(|(id, _)| *id);
         for nonce in ended.collect::<Vec<_>>() {
-            let relay = self.probes.relays.remove(&nonce).expect("it is there");
+            let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             if self.config.is_lifeguard {
                 self.send(relay.requester, Body::Nack { nonce: relay.requester_nonce }, &[]);
             }

@@ -125,7 +125,7 @@ impl Roster {
     /// Notes a newer claim about a forgotten member, which stays forgotten.
     pub(super) fn set_buried(&mut self, member: &Member) {
         assert!(!member.state.is_live());
-        let rank = self.buried.get_mut(&member.id).expect("it is buried");
+        let rank = self.buried.get_mut(&member.id).expect("the member is buried");
         assert!(*rank < member.rank());
         *rank = member.rank();
     }
@@ -225,7 +225,7 @@ impl Roster {
         self.buried.insert(id, member.rank());
         self.buried_order.push_back(id);
         if self.buried_order.len() > MEMBERS_MAX {
-            let oldest = self.buried_order.pop_front().expect("it is not empty");
+            let oldest = self.buried_order.pop_front().expect("a member is buried");
             self.buried.remove(&oldest);
         }
         assert_eq!(self.buried.len(), self.buried_order.len());

@@ -54,7 +54,7 @@ impl Rumors {
         assert!(sent_max > 0);
         let mut taken = Vec::new();
         for &(place, id) in &self.order {
-            let (_, claim) = self.claims.get(&id).expect("both sides know every item");
+            let (_, claim) = self.claims.get(&id).expect("a queued rumor has a claim");
             if !take(claim) {
                 break;
             }
@@ -68,7 +68,7 @@ impl Rumors {
                 continue;
             }
             let place = (sent_count, place.1);
-            self.claims.get_mut(&id).expect("both sides know every item").0 = place;
+            self.claims.get_mut(&id).expect("a queued rumor has a claim").0 = place;
             self.order.insert((place, id));
         }
     }

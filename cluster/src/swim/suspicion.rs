@@ -42,7 +42,7 @@ impl Suspicion {
 
     /// One of the members that share the suspicion.
     pub(super) fn voice(&self) -> MemberId {
-        *self.by.first().expect("somebody began")
+        *self.by.first().expect("a suspicion has a first voice")
     }
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {

@@ -218,7 +218,7 @@ impl Topology {
         }
         next.let_go();
         let spoken = next.members.iter().map(|member| member.version).min();
-        next.version = spoken.expect("somebody stays");
+        next.version = spoken.expect("a member stays");
         next.forget_layout();
         assert!(next.members.is_sorted_by_key(|member| member.node));
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);

@@ -30,12 +30,12 @@ impl Placement {
         let mut first = 0;
         for run in &topology.slots {
             while first <= run.last {
-                let (end, wanted) = layout.run(Slot::new(first).expect("it is one"));
-                let last = Slot::new(end.min(run.last)).expect("it is one");
+                let (end, wanted) = layout.run(Slot::new(first).expect("the slot is valid"));
+                let last = Slot::new(end.min(run.last)).expect("the slot is valid");
                 first = last.number() + 1;
                 let set = set_of(run, wanted);
                 if sets.last() == Some(&set) {
-                    *ends.last_mut().expect("it has a last slot") = last.last();
+                    *ends.last_mut().expect("each set has a last slot") = last.last();
                 } else {
                     sets.push(set);
                     ends.push(last.last());

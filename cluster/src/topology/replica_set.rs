@@ -53,7 +53,7 @@ impl ReplicaSet {
         assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has few replicas");
         let bit = |(at, node): (usize, &NodeId)| u32::from(next.contains(node)) << at;
         let next = nodes.iter().enumerate().map(bit).sum();
-        let present_count = u8::try_from(present.len()).expect("few");
+        let present_count = u8::try_from(present.len()).expect("a replica set has under 256 nodes");
         Self { nodes, present_count, next, since }
     }
 

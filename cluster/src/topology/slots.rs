@@ -153,7 +153,7 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
     let mut first = 0;
     for (index, run) in topology.slots.iter().enumerate() {
         while first <= run.last {
-            let (end, wanted) = layout.run(Slot::new(first).expect("it is one"));
+            let (end, wanted) = layout.run(Slot::new(first).expect("the slot is valid"));
             let mut piece = Run { last: end.min(run.last), ..run.clone() };
             change(&mut piece, index, wanted);
             first = piece.last + 1;

@@ -202,7 +202,7 @@ impl AnswerWriter {
         assert!(gone.len() <= VERSION_COUNT_MAX);
         let mut value = vec![RECORDS];
         value.extend_from_slice(&[0; 8]);
-        value.push(u8::try_from(gone.len()).expect("few fit into a question"));
+        value.push(u8::try_from(gone.len()).expect("a question has under 256 ranges"));
         for (token, version) in gone {
             value.extend_from_slice(&token.0.to_le_bytes());
             value.extend_from_slice(&version.timestamp.0.to_le_bytes());
@@ -273,7 +273,8 @@ impl<'a> ComparisonAnswer<'a> {
 
 fn digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
     let (count, sum) = bytes.split_at(8);
-    let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("there are eight"));
+    let number =
+        |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("a number has eight bytes"));
     Digest { count: number(count), sum: number(sum) }
 }
 

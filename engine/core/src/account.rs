@@ -37,7 +37,7 @@ impl Account {
     /// When more is subtracted than was added.
     pub(crate) fn subtract(&self, bytes: usize) {
         let left = self.0.get().checked_sub(bytes);
-        self.0.set(left.expect("what is taken off was added"));
+        self.0.set(left.expect("the account covers its charges"));
     }
 
     /// Replaces a part of the sum.
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "was added")]
+    #[should_panic(expected = "covers its charges")]
     fn more_than_was_added_is_never_taken_off() {
         let account = Account::default();
         account.add(1);

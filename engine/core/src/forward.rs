@@ -331,7 +331,7 @@ impl Answers {
             Part::Reply => AnswerPart::Reply(len),
             Part::Count(counted) => AnswerPart::Count(counted),
             Part::Failed => AnswerPart::Failed(len),
-            Part::Wait => unreachable!("what waits has no answer yet"),
+            Part::Wait => unreachable!("a waiting part is not an answer"),
         };
         self.parts.push((id, part));
     }

@@ -4,7 +4,7 @@
 /// lengths: on a mismatch only the last `*` is tried again.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let mut steps = u64::MAX;
-    matches_within(pattern, text, &mut steps).expect("it takes fewer steps")
+    matches_within(pattern, text, &mut steps).expect("the match has unlimited steps")
 }
 
 /// Like [`matches`], in at most `steps` steps, from which those that it has taken are subtracted. `None` if these do

@@ -196,7 +196,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
 
     fn finish(self: Box<Self>, end: Result<(), Error>) {
         let Self { result, answer, .. } = *self;
-        let result = end.and_then(|()| result.expect("it has run"));
+        let result = end.and_then(|()| result.expect("the job has run"));
         // The receiver may have been dropped.
         let _ = answer.send(result);
     }
@@ -240,7 +240,7 @@ pub fn once<T: Send + 'static>(
     work: impl FnOnce(&mut Shards) -> T + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let mut work = Some(work);
-    let run = move |shards: &mut Shards| Ok(work.take().expect("it is run once")(shards));
+    let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
     let (answer, receiver) = oneshot::async_channel();
     let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
     let (work, copies, result) = (run, Copies::default(), None);

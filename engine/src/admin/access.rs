@@ -112,7 +112,7 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
         return Err(Refusal { is_guess, ..Refusal::new(401, text) });
     };
     let word: &[u8] = if request.method == Method::Get { b"INFO" } else { b"SHUTDOWN" };
-    let command = command_of(word, || None).expect("it is in the table");
+    let command = command_of(word, || None).expect("the command is in the table");
     user.check(command, &[word]).map_err(|_| {
         let word = String::from_utf8_lossy(word);
         Refusal::new(403, format!("this takes a user who may send {word}\n"))

@@ -84,7 +84,7 @@ impl Newcomers {
     ///
     /// The error of the kernel.
     pub(super) fn wait(&mut self, due: Option<Duration>) -> io::Result<Settled> {
-        let limit = due.map(|it| Timespec::try_from(it).expect("some seconds"));
+        let limit = due.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
         let mut events: Vec<Event> = Vec::with_capacity(EVENT_COUNT_MAX);
         match epoll::wait(&self.epoll, spare_capacity(&mut events), limit.as_ref()) {
             Err(error) if error != rustix::io::Errno::INTR => return Err(error.into()),

@@ -221,7 +221,7 @@ fn next_reply(stream: &mut Box<dyn Wire>, received: &mut Vec<u8>) -> Result<Valu
         if let Some(scanned) = scanner.scan(received).map_err(|error| error.to_string())? {
             let reply: Vec<u8> = received.drain(..scanned.len).collect();
             let parsed = parse_reply(&reply).map_err(|error| error.to_string())?;
-            return Ok(parsed.expect("it was scanned to its end").0);
+            return Ok(parsed.expect("the reply is complete").0);
         }
         match stream.read(&mut chunk) {
             Ok(0) => return Err("the node has closed the connection".to_owned()),

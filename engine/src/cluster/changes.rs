@@ -142,7 +142,7 @@ fn done(order: &Order, member_count: usize) -> String {
         ),
         Order::Replicas(count, _) => format!("{count} copies of each key are being made"),
         Order::AcceptLoss => "this node counts with what it has".to_owned(),
-        Order::Repair => unreachable!("it is no change of the cluster"),
+        Order::Repair => unreachable!("a repair changes no topology"),
     }
 }
 

@@ -154,7 +154,7 @@ impl Links {
             |it: &&Target| it.node.is_some_and(|node| address_of(node) != Some(it.address));
         let gone: Vec<Target> = self.by_target.keys().filter(is_gone).copied().collect();
         for target in gone {
-            let id = self.by_target.remove(&target).expect("it was just listed");
+            let id = self.by_target.remove(&target).expect("the link exists");
             self.gone.push(id);
         }
         // Dialled before there is anything to send, so that it is known which peers cannot be
@@ -291,7 +291,7 @@ impl Links {
     /// Queues a message on the link to a peer's shard. Returns `false` when it would not arrive.
     pub(super) fn send(&mut self, to: Place, ask: Ask, archive: &[u8]) -> bool {
         let id = self.dial(to.into());
-        let link = self.links.get_mut(&id).expect("it was just looked up");
+        let link = self.links.get_mut(&id).expect("the link exists");
         if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
             return false;
         }
@@ -333,7 +333,7 @@ impl Links {
     /// Queues a command on the link to a peer's shard. Returns `false` when it would not arrive.
     pub(super) fn send_command(&mut self, to: Place, entry: &[u8]) -> bool {
         let id = self.dial(to.into());
-        let link = self.links.get_mut(&id).expect("it was just looked up");
+        let link = self.links.get_mut(&id).expect("the link exists");
         if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
             return false;
         }
@@ -430,7 +430,7 @@ impl Links {
         let is_due = |id: &&LinkId| self.links.get(id).is_some_and(due);
         let due: Vec<LinkId> = self.unopened.iter().filter(is_due).copied().collect();
         for id in due {
-            let link = self.links.get(&id).expect("it was just listed");
+            let link = self.links.get(&id).expect("the link exists");
             if matches!(link.state, LinkState::Waiting(_)) {
                 if let Err(error) = self.connect(ring, id, now) {
                     self.tell_failure(id, &error.to_string());
@@ -467,7 +467,7 @@ impl Links {
         let LinkState::Connecting(socket, _) =
             std::mem::replace(&mut link.state, LinkState::Waiting(now))
         else {
-            unreachable!("it was just looked at")
+            unreachable!("the link's state was matched")
         };
         let is_encrypted = self.is_encrypted();
         let preamble = Preamble::new(target.shard, is_encrypted);
@@ -482,7 +482,7 @@ impl Links {
         let connection = ring.adopt(socket);
         let (handshake, first) =
             Handshake::initiate(&self.local, self.hello, random(), target.shard);
-        let link = self.links.get_mut(&id).expect("it was just there");
+        let link = self.links.get_mut(&id).expect("the link exists");
         let until = now + self.carrier.connect_timeout;
         link.state = LinkState::Shaking(connection, Box::new(handshake), until);
         link.proven_key = proven_key;

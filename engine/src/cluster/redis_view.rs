@@ -203,7 +203,7 @@ impl RedisClusterView {
             redis_view.nodes.push(Node {
                 id: long_id(member),
                 endpoint,
-                address: member.address.parse().expect("it was an address"),
+                address: member.address.parse().expect("a member's address is valid"),
                 is_self: member.is_self,
                 state: member.state,
                 is_heard: member.is_self || heard(member.node),

@@ -239,7 +239,7 @@ impl ClusterNode {
         ring: &mut DataRing,
     ) -> Result<Cluster, OpenError> {
         let carrier = self.carrier.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let carrier = carrier.expect("it is open until the cores have ended");
+        let carrier = carrier.expect("the transport outlives the cores");
         let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
         let mut cluster = Cluster::new(Links::new(Arc::clone(&self.local), self.hello, carrier));
         for key in shut_out::load(self.directory())
@@ -332,7 +332,7 @@ impl ClusterNode {
             ),
             local: Arc::clone(&self.local),
             run: self.hello.run,
-            datagrams: datagrams.expect("one core speaks for the node"),
+            datagrams: datagrams.expect("the control core has the gossip socket"),
             peer_waiting,
             connect_timeout: options.connect_timeout,
             file: self.file.clone(),
@@ -502,6 +502,6 @@ fn member(
 }
 
 fn number(bytes: &[u8; 32]) -> u64 {
-    let (first, _) = bytes.split_first_chunk::<8>().expect("there are 32");
+    let (first, _) = bytes.split_first_chunk::<8>().expect("a digest has 32 bytes");
     u64::from_le_bytes(*first)
 }

@@ -48,7 +48,11 @@ impl Summary {
         } else if self.keys.len() < KEY_COUNT {
             self.keys.push(Counted { token, key: key.to_vec(), count: 1, error: 0 });
         } else {
-            let least = self.keys.iter_mut().min_by_key(|it| it.count).expect("it is full");
+            let least = self
+                .keys
+                .iter_mut()
+                .min_by_key(|it| it.count)
+                .expect("the list of hot keys is full");
             (least.token, least.error, least.count) = (token, least.count, least.count + 1);
             least.key.clear();
             least.key.extend_from_slice(key);

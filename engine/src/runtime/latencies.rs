@@ -81,7 +81,7 @@ impl Times {
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
-        self.histogram.add(&other.histogram).expect("all have the same bounds");
+        self.histogram.add(&other.histogram).expect("histograms share their bounds");
         self.nanos += other.nanos;
         self.failed_count += other.failed_count;
     }

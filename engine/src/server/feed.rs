@@ -315,7 +315,7 @@ impl Server {
             }
         }
         for id in gone {
-            let session = self.take(id).expect("it was just visited");
+            let session = self.take(id).expect("the subscriber has a session");
             self.put_bounded(state, session, 0);
         }
     }
@@ -327,7 +327,7 @@ impl Server {
         }
         let mut feed = std::mem::take(&mut state.feed);
         feed.count_anew(state.now);
-        let changes = feed.changes.as_mut().expect("there is more");
+        let changes = feed.changes.as_mut().expect("the feed follows changes");
         let begun_at = Instant::now();
         for _ in 0..CHANGE_COUNT_TURN {
             if begun_at.elapsed() >= TIME_TURN {
@@ -368,7 +368,7 @@ impl Server {
         let told: Vec<ConnectionId> = told.collect();
         state.feed = feed;
         for id in told {
-            let session = self.take(id).expect("it was just told");
+            let session = self.take(id).expect("the subscriber has a session");
             let unread_bytes = session.replies.len();
             self.put_bounded(state, session, unread_bytes);
         }

@@ -24,7 +24,7 @@ impl Server {
             let at = (0..staying.len())
                 .filter(|at| staying[*at].unread_bytes() >= average)
                 .min_by_key(|at| staying[*at].still_since())
-                .expect("one has as much as the average");
+                .expect("a client has at least the average");
             if staying[at].still_since() > since {
                 return;
             }

@@ -90,7 +90,7 @@ impl Nodes {
     #[must_use]
     pub fn dial(&self) -> Secure {
         // The name is not sent.
-        let name = ServerName::try_from("node").expect("it is a name");
+        let name = ServerName::try_from("node").expect("the server name is valid");
         let connection = ClientConnection::new(Arc::clone(&self.client), name);
         Secure::new(connection.expect("the configuration makes them").into())
     }

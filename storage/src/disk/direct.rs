@@ -284,7 +284,7 @@ impl DirectDisk {
                 self.end(id, result, buffer_of(work));
             }
             UnderWay::Write(file) => {
-                let entry = self.files.get_mut(&file).expect("it is not removed meanwhile");
+                let entry = self.files.get_mut(&file).expect("a file outlives its operations");
                 entry.write_count -= 1;
                 self.copies |= result.as_ref().is_err_and(is_no_room);
                 self.end(id, result, buffer_of(work));
@@ -329,7 +329,8 @@ impl DirectDisk {
                 self.begin(id, UnderWay::SyncUnlinked(file), work);
             }
             Err(error) => {
-                self.files.get_mut(&file).expect("it is there until it is gone").is_leaving = false;
+                self.files.get_mut(&file).expect("a file outlives its operations").is_leaving =
+                    false;
                 self.end(id, Err(error), None);
             }
         }
@@ -357,7 +358,7 @@ impl DirectDisk {
                 self.begin(id, UnderWay::SyncTruncated, work);
             }
             // The kernel is too old for it: the space is given back as a whole.
-            _ => self.removed.front_mut().expect("it stays until it has no space").1 = 0,
+            _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
         }
     }
 

@@ -108,7 +108,7 @@ impl Job {
             Work::Read { descriptor, offset, buffer } => {
                 let rest = &mut buffer[moved_len..];
                 let len = rest.len().min(MOVE_BYTES_MAX);
-                let len = u32::try_from(len).expect("it is bounded");
+                let len = u32::try_from(len).expect("the length is bounded");
                 opcode::Read::new(types::Fd(descriptor.as_raw_fd()), rest.as_mut_ptr(), len)
                     .offset(*offset + moved_len as u64)
                     .build()
@@ -119,7 +119,7 @@ impl Job {
             Work::Write { descriptor, offset, buffer, durable } => {
                 let rest = &buffer[moved_len..];
                 let len = rest.len().min(MOVE_BYTES_MAX);
-                let len = u32::try_from(len).expect("it is bounded");
+                let len = u32::try_from(len).expect("the length is bounded");
                 let is_dsync = *durable == Some(SyncMethod::Dsync);
                 opcode::Write::new(types::Fd(descriptor.as_raw_fd()), rest.as_ptr(), len)
                     .offset(*offset + moved_len as u64)
@@ -143,7 +143,7 @@ impl Job {
                 opcode::UnlinkAt::new(types::Fd(directory.as_raw_fd()), name.as_ptr()).build()
             }
             Work::Close { descriptor } => {
-                let descriptor = descriptor.as_ref().expect("it is taken at the end");
+                let descriptor = descriptor.as_ref().expect("the descriptor is still open");
                 opcode::Close::new(types::Fd(descriptor.as_raw_fd())).build()
             }
         }
@@ -261,7 +261,7 @@ impl Table {
     fn next_submission(&mut self) -> Option<Submission> {
         while let Some(slot) = self.queue.pop_front() {
             let entry = &mut self.slots[slot as usize];
-            let job = entry.job.as_mut().expect("what is queued is in the table");
+            let job = entry.job.as_mut().expect("a queued slot has a job");
             assert!(!job.is_with_kernel);
             if job.inbox.strong_count() == 0 {
                 // Its disk is gone, so no caller waits for it.
@@ -282,7 +282,7 @@ impl Table {
     ///
     /// The kernel has ended the operation of this token with this result, which is passed here once.
     unsafe fn complete(&mut self, token: u64, result: i32) {
-        let slot = u32::try_from(token & u64::from(u32::MAX)).expect("it is masked");
+        let slot = u32::try_from(token & u64::from(u32::MAX)).expect("the token is masked");
         let entry = self.slots.get_mut(slot as usize).expect("a token is one handed out");
         assert_eq!(u64::from(entry.generation), token >> 32, "an operation ends once");
         let job = entry.job.as_mut().expect("an operation ends once");

@@ -468,7 +468,7 @@ impl<D: Disk> FileStorage<D> {
     fn move_records(&mut self, work: &mut Work) -> bool {
         let stage = std::mem::replace(&mut work.stage, Stage::Next);
         let Stage::Chunk { bytes, mut at, mut end } = stage else {
-            unreachable!("there is a chunk");
+            unreachable!("compaction has a chunk");
         };
         // `at` and `end` count from the start of the chunk, which is at `work.offset` in the file.
         let mut fetched_to = at;
@@ -567,7 +567,7 @@ impl<D: Disk> FileStorage<D> {
         };
         let mut buried = Mutation { value: None, expires_at: None, ..*mutation };
         if is_pointed_at {
-            let known = known.expect("it is pointed at");
+            let known = known.expect("the record is indexed");
             if known.is_tombstone {
                 // With `Tombstones::Keep` the value of an expired record is freed in the index only.
                 buried.expires_at = known.expires_at;
@@ -591,7 +591,7 @@ impl<D: Disk> FileStorage<D> {
         let Ok(to) = self.log.append(&append) else { return self.hold_up() };
         self.compacted_bytes += record.bytes as u64;
         if is_pointed_at {
-            self.point(ident, known.expect("it is pointed at"), append.mutation, to);
+            self.point(ident, known.expect("the record is indexed"), append.mutation, to);
         }
         Moved::Done
     }
@@ -626,7 +626,7 @@ impl<D: Disk> FileStorage<D> {
         self.forsake(&known);
         let moved = super::Indexed {
             place: to,
-            payload_bytes: u32::try_from(payload).expect("it was a record"),
+            payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
             ..known
         };
         if moved.payload_bytes == known.payload_bytes {

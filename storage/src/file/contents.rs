@@ -66,7 +66,7 @@ impl Contents {
                 let bytes = if is_first { BLOCK_BYTES } else { self.piece_bytes };
                 self.pieces.push_back(Buffer::with_capacity(bytes));
             }
-            let piece = self.pieces.back_mut().expect("there is one with room");
+            let piece = self.pieces.back_mut().expect("the last piece has room");
             let (now, later) = bytes.split_at(bytes.len().min(self.piece_bytes - piece.len()));
             piece.extend_from_slice(now);
             bytes = later;

@@ -259,7 +259,8 @@ impl SegmentHeader {
         blocks.resize(SEGMENT_HEADER_BYTES, 0);
         let sum = xxh3_64(&blocks[8..]);
         blocks[..8].copy_from_slice(&sum.to_le_bytes());
-        let copy: [u8; SEGMENT_HEADER_BYTES] = blocks[..].try_into().expect("it has this size");
+        let copy: [u8; SEGMENT_HEADER_BYTES] =
+            blocks[..].try_into().expect("a header has this size");
         blocks.resize(BLOCK_BYTES, 0);
         blocks.extend_from_slice(&copy);
         blocks.resize(DATA_START, 0);

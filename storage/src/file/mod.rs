@@ -266,7 +266,7 @@ impl<D: Disk> FileStorage<D> {
             fingerprint: ident.fingerprint,
             priority: if is_dead { Priority::MakesRoom } else { Priority::Ordinary },
         })?;
-        let payload = u32::try_from(payload_bytes(written)).expect("it was checked");
+        let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
         let known = Indexed {
             place,
             version: mutation.version,

@@ -460,7 +460,7 @@ impl Targets {
 
     pub(super) fn write(&mut self, mutation: &Mutation<'_>) -> Result<(), OfflineError> {
         let token = self.token_key.token(mutation.key);
-        let count = u16::try_from(self.shards.len()).expect("there are at most as many as slots");
+        let count = u16::try_from(self.shards.len()).expect("shards are no more than slots");
         let shard = ShardRange::owner(token, count);
         self.shards[usize::from(shard.0)].write(token, mutation)
     }

@@ -182,7 +182,7 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.start(Op::Read { file, offset, buffer });
         self.reads.count += 1;
-        self.reads.pending.get_mut(&ticket).expect("its ticket was just made").left += 1;
+        self.reads.pending.get_mut(&ticket).expect("the ticket is open").left += 1;
         self.reads.reading.insert(id, Reading { ident, known, ticket, start, needs_value });
     }
 
@@ -296,7 +296,7 @@ impl<D: Disk> FileStorage<D> {
             *entry = Loaded { user_count: entry.user_count, ..loaded };
         }
         entry.user_count += 1;
-        self.reads.pending.get_mut(&ticket).expect("it is waited for").idents.push(ident);
+        self.reads.pending.get_mut(&ticket).expect("the ticket is open").idents.push(ident);
     }
 
     /// Makes a ticket ready when all its reads have ended.
@@ -343,12 +343,12 @@ impl<D: Disk> FileStorage<D> {
         let Some(pending) = self.reads.pending.remove(&ticket) else { return };
         assert_eq!(pending.left, 0, "a ticket is released after it was ready");
         for ident in pending.idents {
-            let loaded = self.reads.loaded.get_mut(&ident).expect("it stays until released");
+            let loaded = self.reads.loaded.get_mut(&ident).expect("a held record is loaded");
             loaded.user_count -= 1;
             if loaded.user_count > 0 {
                 continue;
             }
-            let loaded = self.reads.loaded.remove(&ident).expect("it was just there");
+            let loaded = self.reads.loaded.remove(&ident).expect("a held record is loaded");
             let is_current = self.index.find(ident).is_some_and(|it| it.place == loaded.place);
             if pending.purpose == Purpose::Use && is_current {
                 self.keep_loaded(&loaded);

@@ -380,7 +380,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         found: &SurveyedSegment,
         contents: Option<&[u8]>,
     ) -> Result<(), OpenFailure> {
-        let trailer = found.trailer.as_ref().expect("it is sealed");
+        let trailer = found.trailer.as_ref().expect("the segment is sealed");
         self.store.log.version_max = self.store.log.version_max.max(trailer.version_max);
         self.store.log.file_mut(found.file).data_end = trailer.data_end;
         if found.token_key == self.store.token_key.id() {
@@ -425,7 +425,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     /// Scans a sealed segment whose contents are damaged, or have tokens from another key.
     fn scan_sealed(&mut self, found: &SurveyedSegment) -> Result<Vec<Entry>, OpenFailure> {
-        let trailer = found.trailer.as_ref().expect("it is sealed");
+        let trailer = found.trailer.as_ref().expect("the segment is sealed");
         let len = (trailer.data_end as usize).clamp(DATA_START, found.bytes);
         let len = len.next_multiple_of(BLOCK_BYTES);
         let bytes = read(&mut self.store.log.disk, found.file, 0, len)?;
@@ -685,7 +685,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
 /// The place of a sealed segment's contents.
 pub(super) fn contents_stretch(found: &SurveyedSegment) -> Stretch {
-    let trailer = found.trailer.as_ref().expect("it is sealed");
+    let trailer = found.trailer.as_ref().expect("the segment is sealed");
     let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);
     (found.file, (found.bytes - len) as u64, len)
 }

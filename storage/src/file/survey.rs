@@ -179,7 +179,8 @@ impl Survey {
             let is_first = last != Some(found.id);
             last = Some(found.id);
             if !is_first {
-                let aside = self.files[found.file.0 as usize].as_mut().expect("it was found");
+                let aside =
+                    self.files[found.file.0 as usize].as_mut().expect("the segment has a file");
                 *aside = File::new(State::Damaged, SegmentId(0), aside.bytes);
                 self.damages.push(Damage {
                     file: disk.name(found.file),

@@ -140,7 +140,7 @@ impl Walks {
         while self.kept_bytes() > KEPT_BYTES_MAX {
             let kept = (0..self.stretches.len()).filter(|at| self.stretches[*at].is_kept());
             let oldest = kept.min_by_key(|at| self.stretches[*at].used_at);
-            self.stretches.remove(oldest.expect("some are kept"));
+            self.stretches.remove(oldest.expect("a stretch is kept"));
         }
         true
     }
@@ -256,7 +256,7 @@ impl<D: Disk> FileStorage<D> {
             return;
         };
         let mut stretch = self.walks.stretches.remove(at);
-        let from = stretch.selecting.take().expect("it was just looked at");
+        let from = stretch.selecting.take().expect("the stretch is being selected");
         let budget = (stretch.count_max - stretch.count()).min(COUNT_PER_TURN);
         let next = self.index.walk((from, u64::MAX), budget, &mut |ident, known| {
             if self.shows_key(&known) {

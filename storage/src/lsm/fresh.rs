@@ -126,8 +126,8 @@ impl Fresh {
     }
 
     fn remove(&mut self, token: Token, key: &[u8]) -> Entry {
-        let entries = self.by_token.get_mut(&token).expect("it is here");
-        let at = entries.iter().position(|entry| *entry.key == *key).expect("it is here");
+        let entries = self.by_token.get_mut(&token).expect("the key is fresh");
+        let at = entries.iter().position(|entry| *entry.key == *key).expect("the key is fresh");
         let entry = entries.swap_remove(at);
         if entries.is_empty() {
             self.by_token.remove(&token);

@@ -51,7 +51,7 @@ impl Loads {
     /// A ticket that is ready when all `names` were read. Returns also the names that no reader has.
     pub(super) fn wait_for(&mut self, names: Vec<Name>) -> (Ticket, Vec<Name>) {
         let ticket = self.ticket();
-        let held = self.held.get_mut(&ticket).expect("it was just made");
+        let held = self.held.get_mut(&ticket).expect("the ticket is open");
         held.missing_count = names.len();
         if names.is_empty() {
             self.ready.push_back((ticket, Ok(())));
@@ -71,7 +71,7 @@ impl Loads {
     /// A ticket for blocks from a token on.
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
         let ticket = self.ticket();
-        self.held.get_mut(&ticket).expect("it was just made").blocks = Some((from, false));
+        self.held.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
         self.asked_count += 1;
         ticket
     }
@@ -100,7 +100,7 @@ impl Loads {
     /// A ticket that is ready without being polled: its caller has waited.
     pub(super) fn hold_now(&mut self, name: Name) -> Ticket {
         let ticket = self.ticket();
-        self.held.get_mut(&ticket).expect("it was just made").pinned.push(name);
+        self.held.get_mut(&ticket).expect("the ticket is open").pinned.push(name);
         ticket
     }
 

@@ -192,7 +192,7 @@ impl Stored {
     }
 
     fn sound_parts(&self) -> (u8, Mutation<'_>) {
-        self.parts().expect("it was checked when it was read, or encoded here")
+        self.parts().expect("a stored record is valid")
     }
 
     /// The key, of which the tree has this part.

@@ -38,7 +38,7 @@ impl Records for LsmStorage {
                 return Lookup::Unknown;
             }
         }
-        let known = self.known(token, key).expect("it is in memory");
+        let known = self.known(token, key).expect("the key is loaded");
         let is_live = known.is_some_and(|known| known.is_live(now));
         self.counters.hit_count += u64::from(is_live);
         self.counters.miss_count += u64::from(!is_live);
@@ -106,7 +106,7 @@ impl Records for LsmStorage {
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
-            let known = self.known(*token, mutation.key).expect("it was admitted");
+            let known = self.known(*token, mutation.key).expect("the key is loaded");
             assert!(known.is_none_or(|known| known.version < mutation.version), "it is newer");
             self.merge(*token, mutation, now, known);
         }
@@ -233,7 +233,7 @@ impl Replicable for LsmStorage {
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
         let Some(mutation) = stored.mutation(&entry.key) else {
-            unreachable!("what is in memory has its value")
+            unreachable!("a fresh record has its value")
         };
         match (mutation.value, mutation.expires_at) {
             (Some(value), expires_at) => {

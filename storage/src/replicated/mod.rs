@@ -176,12 +176,12 @@ impl<S> Replicated<S> {
         let Some(token) = self.tickets.remove(&ticket) else { return false };
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
-            let message = self.next(&mut queue).expect("one waits");
+            let message = self.next(&mut queue).expect("a message is waiting");
             self.refuse(message);
             self.release_kept(&mut queue);
         }
         while let Some(message) = self.next(&mut queue) {
-            let mutation = mutation::access(&message.mutation).expect("it was encoded here");
+            let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
             match self.answer(clock, context, token, message.ask, &mutation) {
                 Ok((answer, until)) => self.hand_on(message.source, answer, until),
                 Err(lack) => {

@@ -108,7 +108,7 @@ impl Coordinator {
             }
             queue.pop_front();
             let Some(Entry::Waiting(common, Waiting::Change(kind))) = self.ops.take(id) else {
-                unreachable!("it was just looked at")
+                unreachable!("the operation is a change")
             };
             let round = round.get_or_insert_with(|| Round::new(common.clone(), Quorum::of(1)));
             round.ops.push(id);
@@ -135,7 +135,7 @@ impl Coordinator {
                     queue.pop_front();
                     self.start(now, id, common, waiting);
                 }
-                _ => unreachable!("what waits is waiting"),
+                _ => unreachable!("a queued operation is waiting"),
             }
         }
     }
@@ -143,7 +143,7 @@ impl Coordinator {
     /// Begins the first phase of a try.
     fn try_round(&mut self, now: Now, id: OpId) {
         let rule = self.rule();
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         let Some(view) = &self.view else { return };
         if round.was_removed(view.topology.cleared()) {
             return self.fail_round(now, id, Why::Contended);
@@ -154,7 +154,7 @@ impl Coordinator {
             Ok((targets, _)) => targets,
             Err(why) => return self.fail_round(now, id, why),
         };
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         let first = self.clock.tick(now.wall);
         let timestamp = Timestamp(first.timestamp.0 + round.ops.len() as u64 - 1);
         self.clock.pass(timestamp);
@@ -183,7 +183,7 @@ impl Coordinator {
         if targets.wants_again() {
             self.retries.add(now.at + AGAIN, id);
         }
-        self.rounds.get_mut(&id).expect("it is under way").targets = targets;
+        self.rounds.get_mut(&id).expect("the round is open").targets = targets;
     }
 
     pub(super) fn on_round_answer(
@@ -199,7 +199,7 @@ impl Coordinator {
             ReplyKind::Refused { reason, .. } => Some(status_of(reason)),
             _ => None,
         };
-        let round = self.rounds.get_mut(&id).expect("it was looked up");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         if round.attempt != attempt {
             return;
         }
@@ -233,7 +233,7 @@ impl Coordinator {
             }
             RoundProgress::Done => self.end_round(now, id),
             RoundProgress::Outbid => {
-                let round = self.rounds.get_mut(&id).expect("it is under way");
+                let round = self.rounds.get_mut(&id).expect("the round is open");
                 // The pause doubles and is random, so that two proposers do not collide again and again.
                 let bound = 1_u64 << round.tries.min(6);
                 let pause = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
@@ -255,7 +255,7 @@ impl Coordinator {
     }
 
     pub(super) fn retry_round(&mut self, now: Now, id: OpId) {
-        let round = self.rounds.get_mut(&id).expect("it was looked up");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         match round.phase {
             Phase::Pausing => self.try_round(now, id),
             Phase::Preparing => {
@@ -273,7 +273,7 @@ impl Coordinator {
     /// Restarts a round whose key has other replicas. While the driver computes a new value, the
     /// restart waits for it.
     pub(super) fn move_round(&mut self, now: Now, id: OpId) {
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         probe!(round.phase != Phase::Pausing, "epoch change inside a round");
         match round.phase {
             Phase::Computing => round.is_moved = true,
@@ -354,7 +354,7 @@ impl Coordinator {
     fn conclude(&mut self, now: Now, computing: Computing) {
         assert!(computing.left.is_empty(), "every change is made");
         let Computing { round: id, record, has_changed, writers, seen, version, .. } = computing;
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         for Seen { op, mut record, writer_count } in seen {
             if let Some(count) = writer_count {
                 let version = round.version_before(writers.len() - count);
@@ -377,7 +377,7 @@ impl Coordinator {
             round.ballot = version;
             return self.end_round(now, id);
         }
-        let record = record.expect("what differs, or was changed, is something");
+        let record = record.expect("a round that proposes has a record");
         // A record that was changed has the ballot already.
         self.propose(now, id, Draft::from(record).stamp(ballot));
     }
@@ -385,7 +385,7 @@ impl Coordinator {
     /// Begins the second phase.
     fn propose(&mut self, now: Now, id: OpId, proposed: Archive) {
         let Some(view) = &self.view else { return };
-        let round = self.rounds.get_mut(&id).expect("it is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         let targets = Targets::new(view.placement.set(round.common.token));
         round.accept(targets, Rc::clone(&proposed));
         self.send_round(now, id, proposed);
@@ -410,7 +410,7 @@ impl Coordinator {
                 (ChangeKind::Read, Some(record)) => {
                     self.outputs.push_back(CoordinatorOutput::Record { op: *op, record });
                 }
-                (ChangeKind::Read, None) => unreachable!("what a read sees was noted"),
+                (ChangeKind::Read, None) => unreachable!("a read of a round has its record"),
                 (ChangeKind::Driver | ChangeKind::Put { .. }, _) => {
                     let version = round.superseded.get(op).copied().unwrap_or(round.ballot);
                     let outcome = Outcome::Acknowledged { replaced: false, version };
@@ -443,12 +443,12 @@ impl Coordinator {
     /// Ends a change whose deadline has passed; its round goes on for the other changes.
     pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
         let Some(Entry::Change(common, kind)) = self.ops.take(op) else {
-            unreachable!("it is one")
+            unreachable!("the operation is a change")
         };
         self.reads.remove(&op);
-        let (id, _) = self.keys.get(&common.key).expect("its round is under way");
+        let (id, _) = self.keys.get(&common.key).expect("the round is open");
         let id = *id;
-        let round = self.rounds.get_mut(&id).expect("its round is under way");
+        let round = self.rounds.get_mut(&id).expect("the round is open");
         round.ops.retain(|it| *it != op);
         // The proposal of the round includes this change, and may be tried again.
         let goes_on =

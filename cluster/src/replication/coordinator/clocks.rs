@@ -134,7 +134,7 @@ impl Coordinator {
                 Some(Entry::Waiting(common, waiting)) => {
                     self.start_in_order(now, id, common, waiting);
                 }
-                _ => unreachable!("what waits is waiting"),
+                _ => unreachable!("a queued operation is waiting"),
             }
         }
     }
@@ -160,7 +160,7 @@ impl Coordinator {
         if self.clocks_due_at().is_none_or(|at| at > now.at) {
             return;
         }
-        let view = self.view.clone().expect("there are others");
+        let view = self.view.clone().expect("the view is set");
         self.clocks.asked_at = Some(now.at);
         let is_due = |node: &&NodeId| {
             view.own != Some(**node) && !self.skew.is_bounded_since(**node, now.at, ASK_EVERY)

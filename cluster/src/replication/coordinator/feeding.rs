@@ -53,7 +53,7 @@ impl Coordinator {
         let Some(view) = &self.view else { return };
         let placement = std::sync::Arc::clone(&view.placement);
         let for_peer = |entry: &AlignedVec| {
-            let mutation = mutation::access(entry).expect("it was encoded here");
+            let mutation = mutation::access(entry).expect("a local archive is valid");
             let set = placement.set(Slot::of(mutation.key).first());
             set.nodes().contains(&peer).then_some(set.since())
         };
@@ -80,7 +80,9 @@ impl Coordinator {
 
     /// Ends the repair of one missed copy, confirmed by the peer or not.
     pub(super) fn end_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
-        let Some(Entry::Repair(peer, _)) = self.ops.take(id) else { unreachable!("it is one") };
+        let Some(Entry::Repair(peer, _)) = self.ops.take(id) else {
+            unreachable!("the operation is a repair")
+        };
         self.catch_up.on_answer(now.at, peer, is_confirmed);
         self.feed_due(now);
     }

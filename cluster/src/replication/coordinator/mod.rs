@@ -420,7 +420,7 @@ impl Coordinator {
         match self.ops.get(id) {
             Some(Entry::Write(write)) => write.targets = targets,
             Some(Entry::Read(read)) => read.targets = targets,
-            _ => unreachable!("it was just there"),
+            _ => unreachable!("the operation is open"),
         }
         if again {
             self.retries.add(now.at + AGAIN, id);

@@ -23,7 +23,7 @@ impl Coordinator {
         let (level, rule) = (common.level, self.rule());
         let quorum_of = |set: &ReplicaSet| Quorum::to_read(level, set, rule);
         let Some((mut targets, quorum)) = self.targets(id, common.token, quorum_of) else { return };
-        let view = self.view.as_ref().expect("it has named the replicas");
+        let view = self.view.as_ref().expect("the view is set");
         if quorum == Quorum::of(1)
             && let Some(own) = view.own_copy(common.token)
         {
@@ -85,7 +85,9 @@ impl Coordinator {
 
     /// Ends a write. One that was not applied is not logged, so no peer gets it later.
     fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) {
-        let Some(Entry::Write(mut write)) = self.ops.take(id) else { unreachable!("it is one") };
+        let Some(Entry::Write(mut write)) = self.ops.take(id) else {
+            unreachable!("the operation is a write")
+        };
         if !matches!(outcome, Outcome::NotApplied(_)) {
             let sequence = self.log(write.proposed());
             let request = request_of(id, write.attempt);
@@ -143,20 +145,26 @@ impl Coordinator {
                 return self.queue_change(now, id, read.common, ChangeKind::Read);
             }
         }
-        let Some(Entry::Read(read)) = self.ops.take(id) else { unreachable!("it is one") };
+        let Some(Entry::Read(read)) = self.ops.take(id) else {
+            unreachable!("the operation is a read")
+        };
         self.settle_read(now, id, read);
     }
 
     /// Reports the record that a read has found, as judged now. Returns false when the read goes
     /// on: the first linearizable read of an expired record needs a round.
     fn tell_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
-        let Some(Entry::Read(read)) = self.ops.get(id) else { unreachable!("it is one") };
+        let Some(Entry::Read(read)) = self.ops.get(id) else {
+            unreachable!("the operation is a read")
+        };
         let level = read.common.level;
         match self.is_over(now, record.as_ref()) {
             Err(why) => self.report(id, Outcome::NotApplied(why)),
             Ok(true) if level == Level::Linearizable => {
                 self.stats.long_reads += 1;
-                let Some(Entry::Read(read)) = self.ops.take(id) else { unreachable!("it is one") };
+                let Some(Entry::Read(read)) = self.ops.take(id) else {
+                    unreachable!("the operation is a read")
+                };
                 self.queue_change(now, id, read.common, ChangeKind::Read);
                 return false;
             }

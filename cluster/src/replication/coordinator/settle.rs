@@ -42,7 +42,7 @@ impl LateReads {
     }
 
     fn pop_first(&mut self) {
-        let (_, read) = self.reads.pop_first().expect("there are too many");
+        let (_, read) = self.reads.pop_first().expect("a decided read is kept");
         self.bytes -= read.record_bytes();
     }
 

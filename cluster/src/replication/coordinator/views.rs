@@ -107,7 +107,7 @@ impl Coordinator {
                 let progress = read.evaluate();
                 self.on_reading(now, id, progress);
             }
-            _ => unreachable!("it was just there"),
+            _ => unreachable!("the operation is open"),
         }
     }
 

@@ -87,7 +87,9 @@ impl Agreement {
         if is_gatherer || filled.iter().any(|(id, _)| *id != own) {
             return GATHER;
         }
-        GATHER * u32::try_from(current.filler_count().clamp(1, PATIENCE_MAX)).expect("a few")
+        GATHER
+            * u32::try_from(current.filler_count().clamp(1, PATIENCE_MAX))
+                .expect("the count is clamped")
     }
 
     /// The voter that proposes filled slots for all members, if it is another one and more than

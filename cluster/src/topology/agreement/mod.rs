@@ -374,7 +374,7 @@ impl Agreement {
                 self.outputs.push_back(AgreementOutput::Survey(via));
                 if self.prepares.len() > PREPARE_COUNT_MAX {
                     // Its survey may have been lost. A proposer that still wants the promise asks again.
-                    let (oldest, _) = self.prepares.pop_first().expect("there are many");
+                    let (oldest, _) = self.prepares.pop_first().expect("a prepare is waiting");
                     self.answer(oldest, Answer::Refused(self.kept.vote.promised));
                 }
             }
@@ -406,7 +406,7 @@ impl Agreement {
     }
 
     fn on_accept(&mut self, now: Instant, via: Via, ballot: Ballot, change: &Change) {
-        let base = self.kept.current.as_ref().expect("its stamp is that of the base");
+        let base = self.kept.current.as_ref().expect("the base is the current topology");
         let can_be = matches!(base.after(change), Ok(Some(_)));
         let may = if self.is_member(base) {
             let is_for_it = |freeze: Freeze| freeze.promised == Some(ballot);
@@ -443,7 +443,7 @@ impl Agreement {
         if ballot <= self.kept.vote.promised {
             return self.answer(via, Answer::Refused(self.kept.vote.promised));
         }
-        self.freeze.as_mut().expect("who is surveyed takes no writes").promised = Some(ballot);
+        self.freeze.as_mut().expect("a surveyed node is frozen").promised = Some(ballot);
         self.promise(via, ballot, survey.latest);
     }
 

@@ -73,7 +73,7 @@ impl Agreement {
         let next = match self.requested.front().map(|change_request| change_request.after(&base)) {
             Some(Ok(Some(next))) => next,
             Some(Ok(None)) | Some(Err(_)) => {
-                let change_request = self.requested.pop_front().expect("there is a first");
+                let change_request = self.requested.pop_front().expect("a change is requested");
                 let result = change_request.after(&base).map(|_| base.epoch());
                 self.end_change_request(&change_request, result);
                 self.retry_at = (!self.requested.is_empty()).then_some(now);
@@ -117,7 +117,7 @@ impl Agreement {
     /// Lets the wishes of a node that is no member wait until it is one, or until their time is up.
     fn wait_for_membership(&mut self, now: Instant) {
         while self.requested.front().is_some_and(|change_request| change_request.until <= now) {
-            let change_request = self.requested.pop_front().expect("it was just looked at");
+            let change_request = self.requested.pop_front().expect("a change is requested");
             self.end_change_request(&change_request, Err(Refusal::NoMajority));
         }
         self.retry_at = self.requested.front().map(|change_request| change_request.until);
@@ -144,7 +144,7 @@ impl Agreement {
 
     /// Sends the request of the present round. A newcomer also gets the present topology.
     pub(super) fn ask_targets(&mut self) {
-        let (proposal, _) = self.proposal.as_ref().expect("there is one");
+        let (proposal, _) = self.proposal.as_ref().expect("a proposal is open");
         for (member, is_new) in proposal.receivers() {
             let news =
                 if is_new { News::Whole(Box::new(proposal.base.clone())) } else { News::Nothing };
@@ -194,7 +194,7 @@ impl Agreement {
                 self.give_up(now, Refusal::Busy);
             }
             ProposalProgress::Chosen => {
-                let (proposal, _) = self.proposal.take().expect("it has progressed");
+                let (proposal, _) = self.proposal.take().expect("a proposal is open");
                 let (fulfilled, cut) = (self.take_fulfilled(&proposal), proposal.open_cut());
                 self.tell_all(now, proposal);
                 self.fulfil(now, fulfilled, cut);

@@ -24,7 +24,7 @@ fn wrong_offset() -> Failure {
 }
 
 fn byte_of(offset: u64) -> usize {
-    usize::try_from(offset / 8).expect("it is below the bound")
+    usize::try_from(offset / 8).expect("the offset is bounded")
 }
 
 fn bit(value: &[u8], offset: u64) -> bool {
@@ -88,7 +88,7 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     if start > end {
         return Ok(None);
     }
-    let bits = |index: i64| u64::try_from(index * unit).expect("it is within the value");
+    let bits = |index: i64| u64::try_from(index * unit).expect("the index is within the value");
     Ok(Some((bits(start), bits(end + 1) - 1)))
 }
 
@@ -379,7 +379,7 @@ impl Field {
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
         let behind = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
         let mask = u128::MAX >> (u128::BITS - self.bits);
-        let raw = u64::try_from(bytes >> behind & mask).expect("it has at most 64 bits");
+        let raw = u64::try_from(bytes >> behind & mask).expect("a field has at most 64 bits");
         // Extends the sign.
         let shift = 64 - self.bits;
         if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }

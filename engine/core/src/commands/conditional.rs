@@ -218,7 +218,7 @@ fn add_integer(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
     }
     let sum = i128::from(current) + i128::from(by);
     let within = sum.clamp(i128::from(min), i128::from(max));
-    let new = i64::try_from(within).expect("it is within the bounds");
+    let new = i64::try_from(within).expect("the sum is clamped");
     let added = i128::from(new) - i128::from(current);
     Ok((within == sum || options.saturates, new.to_string(), added.to_string()))
 }

@@ -309,7 +309,7 @@ impl Command {
             }
             Run::Each(each) => each::run(each, shard, token, arguments, out, protocol),
             _ => {
-                unreachable!("these have no part elsewhere")
+                unreachable!("only commands on one key have parts")
             }
         };
         result.unwrap_or_else(|failure| {

@@ -231,7 +231,7 @@ pub(crate) fn run_request(
                 Reply::new(out, protocol).error(failure);
             }
         }
-        _ => unreachable!("these do not run as one with others"),
+        _ => unreachable!("the command cannot run in a transaction"),
     }
     Ok(())
 }

@@ -250,7 +250,8 @@ impl Replication {
         let mut pending = self.pending.remove(&op).expect("an operation ends once");
         assert_eq!(pending.step, Step::Read, "nobody else asks for a record");
         self.traces.end(now.at, Traced::Whole(op), "done");
-        let found = record.as_ref().map(|it| mutation::access(it).expect("it was encoded here"));
+        let found =
+            record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
         self.lookups.note(found.is_some_and(|it| it.value.is_some()));
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
@@ -276,7 +277,7 @@ impl Replication {
                 match pending.runner.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
-                    Effect::WantsRecord => unreachable!("what is known was told"),
+                    Effect::WantsRecord => unreachable!("the dry run has its record"),
                 }
             }
         };

@@ -23,7 +23,7 @@ impl anti_entropy::Versions for Versions<'_> {
     ) -> Option<Token> {
         let shard = ShardRange::owner(span.0, self.0.layout().shard_count);
         let shard = self.0.iter().find(|it| it.index() == shard.0);
-        shard.expect("who compares asks for its own shards").walk_versions(span, budget, visit)
+        shard.expect("the compared shard is on this core").walk_versions(span, budget, visit)
     }
 
     fn are_damaged(&self) -> bool {

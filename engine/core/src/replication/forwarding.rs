@@ -174,7 +174,7 @@ impl Forwarding {
     /// Counts a command that has ended here. Returns the commands that have waited for it.
     #[must_use]
     pub(super) fn end_here(&mut self, token: Token, is_for_others: bool) -> VecDeque<Incoming> {
-        let queue = self.queues.get_mut(&token).expect("it was begun");
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
         let count = queue.count_here(is_for_others);
         assert!(*count > 0, "what has ended here was begun here");
         *count -= 1;
@@ -182,7 +182,7 @@ impl Forwarding {
     }
 
     fn end_away(&mut self, token: Token, is_relayed: bool) -> VecDeque<Incoming> {
-        let queue = self.queues.get_mut(&token).expect("it was begun");
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
         assert!(queue.away > 0, "what has come back was handed over");
         queue.away -= 1;
         queue.relayed -= u32::from(is_relayed);
@@ -191,7 +191,7 @@ impl Forwarding {
     }
 
     fn end(&mut self, token: Token) -> VecDeque<Incoming> {
-        let queue = self.queues.get_mut(&token).expect("it was just looked at");
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
         if queue.here > 0 || queue.away > 0 {
             return VecDeque::new();
         }
@@ -295,7 +295,7 @@ impl Replication {
     fn take_back(&mut self, id: u64) {
         let Some(handed) = self.forwarding.handed.remove(&id) else { return };
         let token = handed.runner.token();
-        let queue = self.forwarding.queues.get_mut(&token).expect("it was begun");
+        let queue = self.forwarding.queues.get_mut(&token).expect("the key has a queue");
         queue.waiting.push_front(Incoming::unsent(handed.runner));
         self.end_handed(token, handed.is_relayed);
     }
@@ -402,7 +402,7 @@ impl Replication {
         let handed = &self.forwarding.handed;
         let ids: Vec<u64> = handed.iter().filter(|it| is_over(it.1)).map(|it| *it.0).collect();
         for id in ids {
-            let handed = self.forwarding.handed.remove(&id).expect("it was just listed");
+            let handed = self.forwarding.handed.remove(&id).expect("the command was forwarded");
             let token = handed.runner.token();
             self.finish(handed.runner, Err(UNANSWERED), Version::ZERO);
             self.end_handed(token, handed.is_relayed);

@@ -568,7 +568,7 @@ impl Replication {
         let mut answering = view.reachable.clone();
         answering.extend(state.stopping.difference(&self.failing));
         self.coordinator.on_view(now, view);
-        let view = self.coordinator.view().expect("it was just told");
+        let view = self.coordinator.view().expect("the view is set");
         self.anti_entropy.on_view(now, view);
         self.give_up_handed(|handed| !answering.contains(&handed.node));
     }
@@ -582,7 +582,7 @@ impl Replication {
             } else if let Some((reply, record)) = self.own_replies.pop_front() {
                 self.on_own_reply(now, reply, record.as_ref());
             } else if let Some((ask, archive)) = self.local.pop_front() {
-                let mutation = mutation::access(&archive).expect("it was encoded here");
+                let mutation = mutation::access(&archive).expect("a local archive is valid");
                 let token = comparing::token_of(shards.token_key(), &ask, &mutation);
                 self.ask_replica(now, shards, Source::Own, ask, (token, &mutation));
             } else if let Some(incoming) = self.incoming.pop_front() {
@@ -597,7 +597,7 @@ impl Replication {
     fn perform(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
         match output {
             CoordinatorOutput::Send { to, ask, mutation } => {
-                let key = mutation::access(&mutation).expect("it was encoded here").key;
+                let key = mutation::access(&mutation).expect("a local archive is valid").key;
                 // A message without a key goes to the peer's shard that a link of this core's leads
                 // to.
                 let any = shards.ends().map(|(first, _)| first);
@@ -682,7 +682,7 @@ impl Replication {
             return self.anti_entropy.on_merged(now, reply, is_in_time);
         }
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
-        let record = record.map(|it| mutation::access(it).expect("it was encoded here"));
+        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         self.traces.end(now.at, Traced::Asked(reply.request, own), "answered");
         self.coordinator.on_answer(now, own, reply, record.as_ref());
     }

@@ -212,7 +212,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         match part {
             Part::Count(counted) => waiting.counted += i64::from(counted),
             Part::Reply => waiting.bytes.extend_from_slice(bytes),
-            Part::Wait => unreachable!("what waits is no part of a reply yet"),
+            Part::Wait => unreachable!("a waiting part is not an answer"),
             Part::Failed => {
                 if !waiting.is_failed {
                     waiting.bytes.clear();
@@ -273,7 +273,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         let (QueuedReply::Waiting(waiting) | QueuedReply::Streamed(_, _, waiting)) =
             &self.slots[index]
         else {
-            unreachable!("it was looked at");
+            unreachable!("the reply is streamed");
         };
         self.waiting_count -= 1;
         self.waiting_value_count -= usize::from(waiting.gather == Gather::Value);

@@ -62,7 +62,7 @@ impl DryRun {
         }
         let mutation = match (&self.effect, &self.known) {
             (Effect::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
-            (_, Some(Some(record))) => mutation::access(record).expect("it was encoded here"),
+            (_, Some(Some(record))) => mutation::access(record).expect("a local archive is valid"),
             (_, Some(None) | None) => return Ok(None),
         };
         let Mutation { value, version, expires_at, .. } = mutation;
@@ -138,7 +138,7 @@ impl Shard {
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => writes.read(key),
-            None => unreachable!("it was just looked at"),
+            None => unreachable!("the shard has an overlay"),
         };
         self.effort.add(record.map_or(0, |record| record.value.len()));
         Ok(record)
@@ -162,7 +162,7 @@ impl Shard {
         let replaced = self.has(key)?;
         let version = self.clock.tick(self.now);
         let Some(Overlay::WriteSet(writes)) = &mut self.overlay else {
-            unreachable!("it was just looked at")
+            unreachable!("the overlay is a write set")
         };
         writes.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
         Ok(replaced)

@@ -158,7 +158,7 @@ impl Shard {
 
     fn suspend_write_set(&mut self) -> WriteSet {
         let Some(Overlay::WriteSet(writes)) = self.overlay.take() else {
-            unreachable!("it was put there")
+            unreachable!("the overlay is a write set")
         };
         writes
     }

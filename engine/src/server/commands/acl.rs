@@ -162,7 +162,7 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
                     up to 4096";
         return Err(Failure::text(text));
     }
-    let digit_count = usize::try_from(bits).expect("it is small").div_ceil(4);
+    let digit_count = usize::try_from(bits).expect("the number of bits is bounded").div_ceil(4);
     let mut bytes = vec![0; digit_count.div_ceil(2)];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|error| Failure::text(format!("ERR no random numbers: {error}")))?;

@@ -93,7 +93,7 @@ pub(crate) fn latest(call: TaskCall) -> Task {
         call.reply(|reply| {
             reply.array(events.len());
             for (cause, spikes) in events {
-                let last = spikes.back().expect("none is without");
+                let last = spikes.back().expect("a listed cause has a spike");
                 let longest = spikes.iter().map(|it| it.took).max().unwrap_or_default();
                 reply.array(4);
                 reply.bulk(cause.as_bytes());

@@ -77,7 +77,7 @@ async fn read(
         return Ok(keys.into_iter().zip(records?).collect());
     }
     let core_of = |token: Token| handle.node().layout.core_of(token);
-    let core = core_of(handle.token_of(keys.last().expect("there are some")));
+    let core = core_of(handle.token_of(keys.last().expect("the step has keys")));
     // The keys of a page are in the order of cores.
     let own = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
     let mut own = keys.split_off(keys.len() - own);
@@ -111,7 +111,7 @@ async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
         if is_over { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    futures.into_iter().map(|(_, done)| done.expect("all have ended")).collect()
+    futures.into_iter().map(|(_, done)| done.expect("each future has ended")).collect()
 }
 
 /// Sends a piece of the reply, and waits until the client has read most of what was sent before.

@@ -144,7 +144,7 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut found = Vec::new();
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let command = command_of(words[0], || None).expect("it was found to get here");
+        let command = command_of(words[0], || None).expect("the command is in the table");
         let mut keys = BTreeSet::new();
         for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
             let record = call.handle.get_versioned(key).await?;

@@ -92,7 +92,7 @@ impl Session {
             Run::Subscribe { begins: false, are_patterns } => {
                 self.unsubscribe(state, arguments, are_patterns);
             }
-            Run::Digest => unreachable!("it was replaced by its script"),
+            Run::Digest => unreachable!("a digest is replaced by its script"),
             Run::MultiKey(_) => self.run_atomic(state, command, arguments),
         }
     }

@@ -79,6 +79,6 @@ impl Session {
             Some(name) => reply.bulk(name),
             None => reply.null(),
         }
-        reply.integer(i64::try_from(counts.0 + counts.1).expect("they are in memory"));
+        reply.integer(i64::try_from(counts.0 + counts.1).expect("the count fits 63 bits"));
     }
 }

@@ -58,7 +58,7 @@ impl Session {
                 Ok(script) => {
                     let name: &[u8] =
                         if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
-                    let eval = command_of(name, || None).expect("it is in the table");
+                    let eval = command_of(name, || None).expect("the command is in the table");
                     let mut words: Words<'_> = words.into();
                     (words[0], words[1]) = (name, &script);
                     self.admit(
@@ -115,7 +115,7 @@ impl Session {
             let text = "ERR Command not allowed inside a transaction";
             return self.refuse(state, &Failure::text(text));
         }
-        let multi = self.client.multi.as_mut().expect("it was looked at");
+        let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
         if !multi.is_broken {
             if let Err(who) = multi.share.add(bytes) {
@@ -259,7 +259,8 @@ impl Session {
         self.run_keyless(state, &mut block);
         let words = words_of(&block, key, &self.client.user);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
-        let command = command_of(b"gridkv", || Some(b"block")).expect("it is in the table");
+        let command =
+            command_of(b"gridkv", || Some(b"block")).expect("the command is in the table");
         let token = state.core.shards.token_key().token(key);
         self.run(state, self.header(command, token), &words);
     }

@@ -128,7 +128,7 @@ impl RefusalLog {
         let is_same =
             |it: &Refusal| it.denied == denied && it.context == context && it.user.as_str() == user;
         if let Some(place) = self.entries.iter().position(is_same) {
-            let mut known = self.entries.remove(place).expect("it was found there");
+            let mut known = self.entries.remove(place).expect("the entry is in the log");
             known.count += 1;
             (known.last_millis, known.client) = (now, client);
             return self.entries.push_front(known);

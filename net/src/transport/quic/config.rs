@@ -41,11 +41,14 @@ impl Configs {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, identity.secret());
         let reset_key = hmac::sign(&secret, b"gridkv 1 quic stateless reset");
         let id_key = hmac::sign(&secret, b"gridkv 1 quic connection ids");
-        let id_key = u64::from_le_bytes(*id_key.as_ref().first_chunk().expect("it has 32 bytes"));
+        let id_key =
+            u64::from_le_bytes(*id_key.as_ref().first_chunk().expect("a digest has 32 bytes"));
         let reset_key = hmac::Key::new(hmac::HMAC_SHA256, reset_key.as_ref());
         let mut endpoint = EndpointConfig::new(Arc::new(reset_key));
         endpoint.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-        endpoint.max_udp_payload_size(PACKET_BYTES_MAX).expect("it is above the least");
+        endpoint
+            .max_udp_payload_size(PACKET_BYTES_MAX)
+            .expect("the packet size is above QUIC's minimum");
 
         let transport = Arc::new(transport(options.peer_timeout));
         let (server, client) = Nodes::new(identity.secret(), &identity.public().0).quic();

@@ -78,8 +78,9 @@ impl Packets {
     /// Passes the packets of one call to `take`. Returns whether there were any.
     pub(super) fn receive(&mut self, mut take: impl FnMut(Origin, &[u8])) -> bool {
         let mut buffers = self.buffer.chunks_exact_mut(BUFFER_BYTES);
-        let mut slices: [IoSliceMut<'_>; BUFFER_COUNT] =
-            std::array::from_fn(|_| IoSliceMut::new(buffers.next().expect("there are as many")));
+        let mut slices: [IoSliceMut<'_>; BUFFER_COUNT] = std::array::from_fn(|_| {
+            IoSliceMut::new(buffers.next().expect("each slice has a buffer"))
+        });
         let mut metas = [RecvMeta::default(); BUFFER_COUNT];
         // An error is no packet; the kernel reports it once.
         let count = self.kernel.recv((&self.socket).into(), &mut slices, &mut metas).unwrap_or(0);

@@ -156,7 +156,7 @@ impl File {
                 0 => self.sync_block(index, started_at),
                 1 => {}
                 _ => {
-                    let versions = self.volatile.get_mut(&index).expect("it is one of the keys");
+                    let versions = self.volatile.get_mut(&index).expect("the block is volatile");
                     for version in versions.iter_mut().filter(|it| it.completed_at <= started_at) {
                         counts.doomed_block_count += u64::from(!version.is_doomed);
                         version.is_doomed = true;

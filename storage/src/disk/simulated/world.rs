@@ -327,7 +327,7 @@ impl DiskState {
 
     /// Fills a buffer with the content after all finished writes, and perhaps with blocks of writes under way.
     fn fill(&mut self, id: FileId, offset: u64, buffer: &mut Buffer) {
-        let file = self.files.get(&id).expect("it was there when the read started");
+        let file = self.files.get(&id).expect("a file outlives its reads");
         let start = to_usize(offset);
         file.read(start, buffer);
         for it in self.under_way.values().filter(|it| it.refusal.is_none()) {

@@ -102,7 +102,7 @@ impl<D: Disk> Log<D> {
         }
         if let ClosingProgress::Making(contents) = &mut closing.progress {
             let file_bytes =
-                self.files[closing.file.0 as usize].expect("it is there").bytes as usize;
+                self.files[closing.file.0 as usize].expect("the segment has a file").bytes as usize;
             let contents = std::mem::replace(contents, Contents::new(file_bytes));
             let data_end = u32::try_from(closing.data_end).expect("a segment has at most 64 MiB");
             let trailer = contents.trailer(data_end, version_max);
@@ -111,7 +111,7 @@ impl<D: Disk> Log<D> {
             closing.progress = ClosingProgress::Writing { pieces, offset };
         }
         let ClosingProgress::Writing { pieces, offset } = &mut closing.progress else { return };
-        let buffer = pieces.pop_front().expect("what is whole is not closing any more");
+        let buffer = pieces.pop_front().expect("a closing segment has a piece left");
         let (file, at) = (closing.file, *offset);
         *offset += buffer.len() as u64;
         closing.is_writing = true;

@@ -351,15 +351,15 @@ impl<D: Disk> Log<D> {
         if self.open.is_none() {
             self.open_commit();
         }
-        let active = self.active.as_mut().expect("there is room");
-        let open = self.open.as_mut().expect("it was just opened");
+        let active = self.active.as_mut().expect("the log has an active file");
+        let open = self.open.as_mut().expect("a commit is open");
         let offset = open.offset + open.bytes.len();
         let origin = append.origin.unwrap_or(active.id);
         let header = RecordHeader { kind: append.kind, origin };
         append_record(active.id, header, append.mutation, &mut open.bytes);
         assert!(open.offset + open.bytes.len() <= offset + bytes);
         let offset = u32::try_from(offset).expect("a segment has at most 64 MiB");
-        let payload = u32::try_from(payload).expect("it is in a segment");
+        let payload = u32::try_from(payload).expect("a record fits a segment");
         let Mutation { version, expires_at, .. } = *append.mutation;
         active.contents.push(&Entry {
             token: append.token,

@@ -157,7 +157,7 @@ impl Stretch {
 
     /// Keeps the record that was added last, which is in memory.
     pub(super) fn put_last(&mut self, key: &[u8], value: Option<&[u8]>, version: Version) {
-        let last = self.unread.pop().expect("it was just added");
+        let last = self.unread.pop().expect("an unread item was added");
         self.put(last.item, key, value, version);
     }
 
@@ -176,7 +176,7 @@ impl Stretch {
     ) -> bool {
         // The stretch may have been shortened.
         if let Some(item) = self.items.get_mut(item as usize) {
-            let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("it is in a segment");
+            let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
             let start = len(&self.bytes);
             self.bytes.extend_from_slice(key);
             self.bytes.extend_from_slice(value.unwrap_or_default());
@@ -206,7 +206,7 @@ impl Stretch {
             for item in &mut self.items {
                 if let Some(Bytes { start, key_len, .. }) = &mut item.bytes {
                     let key = &bytes[*start as usize..][..*key_len as usize];
-                    *start = u32::try_from(self.bytes.len()).expect("it was longer before");
+                    *start = u32::try_from(self.bytes.len()).expect("the buffer has shrunk");
                     self.bytes.extend_from_slice(key);
                 }
             }
