@@ -185,11 +185,7 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
             Some(at) if !options.only_without || before.is_none() => at,
             _ => before,
         };
-        if expires_at.is_some_and(|at| at <= call.shard.now()) {
-            call.shard.remove(call.key)?;
-        } else {
-            call.shard.write(call.key, new.as_bytes(), expires_at)?;
-        }
+        call.shard.write_or_remove(call.key, new.as_bytes(), expires_at)?;
     }
     let unchanged = String::from_utf8_lossy(&current).into_owned();
     call.reply.array(2);
@@ -294,10 +290,7 @@ pub(super) fn set_all(
         }
         let before =
             if keeps { shard.look(key)?.and_then(|record| record.expires_at) } else { None };
-        match expires_at.or(before) {
-            Some(at) if at <= now => shard.remove(key)?,
-            at => shard.write(key, pair[1], at)?,
-        };
+        shard.write_or_remove(key, pair[1], expires_at.or(before))?;
         Ok(true)
     })?;
     reply.integer(i64::from(may));

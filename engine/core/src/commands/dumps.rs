@@ -3,7 +3,7 @@
 use gridkv_cluster::WallTime;
 
 use super::failure::Failure;
-use super::strings::{Unit, write_or_remove};
+use super::strings::Unit;
 use super::{KeyCall, integer, is_word};
 use crate::rdb::{NotRestored, dump as dumped, restore as restored};
 
@@ -49,7 +49,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
             Failure::text(format!("ERR Bad data format: a {name}, and a value is a string here"))
         }
     })?;
-    write_or_remove(call, &value, expires_at)?;
+    call.shard.write_or_remove(call.key, &value, expires_at)?;
     call.reply.ok();
     Ok(())
 }

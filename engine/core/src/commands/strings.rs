@@ -165,26 +165,12 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         }
     };
     if holds {
-        write_or_remove(call, value, expires_at)?;
+        call.shard.write_or_remove(call.key, value, expires_at)?;
     }
     match (options.wants_old, holds) {
         (true, _) => {}
         (false, true) => call.reply.ok(),
         (false, false) => call.reply.null(),
-    }
-    Ok(())
-}
-
-/// Writes a value, or deletes the key if its expiry has passed already.
-pub(super) fn write_or_remove(
-    call: &mut KeyCall<'_, '_>,
-    value: &[u8],
-    expires_at: Option<WallTime>,
-) -> Result {
-    if expires_at.is_some_and(|instant| instant <= call.shard.now()) {
-        call.shard.remove(call.key)?;
-    } else {
-        call.shard.write(call.key, value, expires_at)?;
     }
     Ok(())
 }

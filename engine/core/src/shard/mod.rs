@@ -400,15 +400,7 @@ impl Shard {
         if !holds {
             return Ok(SetOutcome::ConditionFailed);
         }
-        if expires_at.is_none_or(|time| time > self.now) {
-            self.write(key, value, expires_at)?;
-        } else if self.is_dry_run() {
-            // Looking for the old value would make it an agreed change, whatever level the client has asked for.
-            self.check_sizes(key, value)?;
-            self.write_overlay(key, None, None)?;
-        } else {
-            self.remove(key)?;
-        }
+        self.write_or_remove(key, value, expires_at)?;
         Ok(SetOutcome::Written(self.latest()))
     }
 

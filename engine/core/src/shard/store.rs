@@ -138,6 +138,25 @@ impl Shard {
         self.apply(key, Some(value), expires_at)
     }
 
+    /// Writes a value, or deletes the key if its expiry has passed already.
+    #[inline]
+    pub(crate) fn write_or_remove(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        if expires_at.is_none_or(|time| time > self.now) {
+            self.write(key, value, expires_at)
+        } else if self.is_dry_run() {
+            // Looking for the old value would make it an agreed change, whatever level the client has asked for.
+            self.check_sizes(key, value)?;
+            self.write_overlay(key, None, None)
+        } else {
+            self.remove(key)
+        }
+    }
+
     /// Whether a key and a value are short enough.
     pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<(), Error> {
         if key.bytes.len() > KEY_BYTES_MAX {
