@@ -383,7 +383,7 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
                 behind = (behind.0 + lacking, behind.1 + count);
                 continue;
             }
-            Unready::Clearing => "what was removed everywhere is still being removed here",
+            Unready::Clearing => "a FLUSHALL is still being applied on this node",
             Unready::Clocks(why) => {
                 lines.insert(why.to_string());
                 continue;

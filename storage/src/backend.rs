@@ -339,7 +339,10 @@ pub trait Records {
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
-            assert!(matches!(applied, Ok(Applied::Won { .. })), "it was admitted: {applied:?}");
+            assert!(
+                matches!(applied, Ok(Applied::Won { .. })),
+                "an admitted write wins: {applied:?}"
+            );
         }
     }
 

@@ -391,7 +391,7 @@ impl DatagramSeal {
             if sender.window.is_new(sequence) {
                 sender.window.mark(sequence);
             } else {
-                assert!(sender.is_silent(wall), "it was asked about");
+                assert!(sender.is_silent(wall), "a replaced sender is silent");
                 sender.window = Window::starting_anew_at(sequence);
             }
             sender.heard_at = sender.heard_at.max(wall);

@@ -68,10 +68,10 @@ pub enum Refusal {
     )]
     BadSignature,
     /// The other end's part of the session key would make the key known to everyone.
-    #[error("its part of the session key is none")]
+    #[error("its part of the session key is invalid")]
     WeakKey,
     /// The bytes are not the expected message.
-    #[error("it sent what is no message of a handshake, or not the next")]
+    #[error("it sent a malformed or unexpected handshake message")]
     Malformed,
     /// The other end has refused, with this reason.
     #[error("the other node refuses: {0}")]
@@ -130,10 +130,10 @@ pub enum Reason {
     #[error("this node's signature does not fit there: messages were changed on the way")]
     BadSignature,
     /// See [`Refusal::WeakKey`].
-    #[error("this node's part of the session key is none")]
+    #[error("this node's part of the session key is invalid")]
     WeakKey,
     /// See [`Refusal::Malformed`].
-    #[error("what this node has sent is no message of a handshake there")]
+    #[error("it cannot read this node's handshake message")]
     Malformed,
     /// A reason that this version does not know.
     #[error("for a reason that this version does not know ({0})")]

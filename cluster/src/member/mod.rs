@@ -682,9 +682,12 @@ impl Member {
         assert!(self.to_own.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
         let installed = self.agreement.current().map(|it| it.epoch);
         let told = self.state.as_ref().map(|it| it.topology.epoch);
-        assert_eq!(installed, told, "what holds was told");
+        assert_eq!(installed, told, "the cores have the installed topology");
         let replica_state =
             self.state.as_ref().map(|it| (it.replica_state, self.replica_state(&it.topology)));
-        assert!(replica_state.is_none_or(|(told, is)| told == is), "how the node stands was told");
+        assert!(
+            replica_state.is_none_or(|(told, is)| told == is),
+            "the cores have the node's replica state"
+        );
     }
 }

@@ -11,7 +11,7 @@ use crate::topology::{Change, Refusal};
 impl Member {
     pub(super) fn on_request(&mut self, now: Now, via: Via, sender: Sender, request: Request) {
         assert_ne!(via, VIA_OWN, "the node itself asks without a driver");
-        assert_ne!(via, Via::OWN_SURVEY, "nobody else has asked");
+        assert_ne!(via, Via::OWN_SURVEY, "the survey is for another node");
         let is_disk_still = self.held.as_ref().is_some_and(|held| held.len() >= HELD_COUNT_MAX);
         let refusal = if !request.may_come_from(sender) {
             Answer::Rejected(Refusal::Invalid)

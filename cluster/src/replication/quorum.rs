@@ -102,7 +102,7 @@ impl Quorum {
     fn in_both(set: &ReplicaSet, needed: impl Fn(usize) -> usize) -> Self {
         let present = needed(set.present().len());
         let next = if set.is_moving() { needed(set.next().count()) } else { 0 };
-        assert!(present > 0, "nothing is done without a replica");
+        assert!(present > 0, "a quorum has a replica");
         assert_eq!(next > 0, set.is_moving());
         Self { present, next }
     }

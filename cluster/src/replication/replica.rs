@@ -36,7 +36,7 @@ use crate::time::WallTime;
 use crate::token::Token;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId};
 
-/// The time by which the durable bound of promises is ahead of a new ballot.
+/// How far ahead of a new ballot the bound of promises is written, so that later promises need no write.
 pub const LEASE: Duration = Duration::from_millis(250);
 
 /// Most promises kept by key. Beyond that, the oldest promises raise the floor.
@@ -347,7 +347,7 @@ impl Replica {
         let applied = records.apply(token, mutation)?;
         // Otherwise the proposer would count a copy that does not exist.
         let has_won = matches!(applied, Applied::Won { .. });
-        assert!(has_won || accepted == ballot, "what is accepted is what the key has");
+        assert!(has_won || accepted == ballot, "the accepted ballot is the key's version");
         probe!(promise.is_none() && !is_repeated, "accept without a promise");
         self.release(mutation);
         let reply = Some(Reply { request, kind: ReplyKind::Accepted });

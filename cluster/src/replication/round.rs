@@ -160,7 +160,7 @@ impl Round {
         if self.targets.lack(self.quorum, |it| it == Status::Yes).is_some() {
             return self.evaluate();
         }
-        assert!(self.told.len() >= self.targets.yes(), "who has promised has told what it has");
+        assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
         let newest = newest(&self.told).expect("at least one is needed").clone();
         if self.uncertain.is_empty() {
             self.base = newest.rank.version;
@@ -213,7 +213,7 @@ impl Round {
         let has_accepted = |it| it == Status::Yes;
         if self.phase == Phase::Accepting && self.targets.lack(self.quorum, has_accepted).is_none()
         {
-            assert!(self.proposed.is_some(), "what is accepted was proposed");
+            assert!(self.proposed.is_some(), "an accepted round has a proposal");
             self.phase = Phase::Ended;
             return RoundProgress::Done;
         }
@@ -246,7 +246,7 @@ impl Round {
     /// Notes the ballot of a try that ends here, if a replica may have accepted it.
     pub(super) fn note_uncertain(&mut self) {
         if self.phase == Phase::Accepting && self.targets.may_be_done() {
-            assert!(self.proposed.is_some(), "what may be accepted was proposed");
+            assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
             assert!(self.uncertain.last().is_none_or(|last| *last < self.ballot));
             self.uncertain.push(self.ballot);
             probe!(self.uncertain.len() == 2, "two uncertain tries");

@@ -114,7 +114,7 @@ impl QuorumWrite {
     /// Moves the write to the present replicas of its key. Answers of former replicas do not count,
     /// but may have left a copy.
     pub(super) fn move_to(&mut self, set: &ReplicaSet) {
-        assert!(!self.is_decided, "a decision stands, whoever the replicas are");
+        assert!(!self.is_decided, "a decided write keeps its replicas");
         let before = self.targets.clone();
         self.targets.move_to(set);
         let is_gone = |node: &NodeId| self.targets.status(*node).is_none();
@@ -139,7 +139,7 @@ impl QuorumWrite {
     /// Begins another try with a larger version.
     pub(super) fn retry(&mut self, version: Version) {
         assert!(version > self.version);
-        assert!(!self.is_decided, "what has ended is not tried again");
+        assert!(!self.is_decided, "a decided write is not retried");
         self.is_tainted |= self.targets.may_be_done();
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);

@@ -36,7 +36,7 @@ impl Suspicion {
     /// Adds the suspicion of `by`. Returns true when it counts, so that the claim is worth
     /// spreading.
     pub(super) fn confirm(&mut self, by: MemberId) -> bool {
-        assert!(!self.by.is_empty(), "somebody began");
+        assert!(!self.by.is_empty(), "a suspicion has a first voice");
         self.by.len() <= self.wanted && self.by.insert(by)
     }
 

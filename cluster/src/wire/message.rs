@@ -193,7 +193,7 @@ const ALIGNMENT: usize = 8;
 /// Appends a request to a frame's body, which begins and ends in `body` at a multiple of 8.
 /// `mutation` is an archive (see [`mutation::encode`]).
 pub fn push_ask(ask: Ask, mutation: &[u8], body: &mut Vec<u8>) {
-    assert!(!mutation.is_empty(), "what asks is about a key");
+    assert!(!mutation.is_empty(), "a request has a key");
     push(Head::Ask(ask), mutation, body);
 }
 

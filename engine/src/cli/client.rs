@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) fn command() -> Command {
     Command::new("cli")
-        .about("asks a node as its clients do: one command, or what is typed")
+        .about("sends a command to a node, or opens a prompt")
         .arg(node_flag())
         .arg(flag("level", "LEVEL", "the consistency level of what is asked").value_parser(LEVELS))
         .arg(
@@ -39,7 +39,7 @@ pub(super) fn command() -> Command {
                 .value_name("COMMAND")
                 .num_args(0..)
                 .trailing_var_arg(true)
-                .help("what to ask; without it lines are read"),
+                .help("the command to send; without one, commands are read from standard input"),
         )
 }
 

@@ -20,7 +20,7 @@ A node ends with status 0 after SIGTERM, and with 1 when it cannot start or has 
 pub(super) fn commands() -> impl Iterator<Item = Command> {
     let shell = Arg::new("shell").required(true).value_name("SHELL");
     let completions = Command::new("completions")
-        .about("prints what completes this command line in a shell")
+        .about("prints a completion script for a shell")
         .arg(shell.value_parser(value_parser!(Shell)).help("which shell"));
     let man = Command::new("man").about("prints the manual page (roff)").arg(
         Arg::new("directory")

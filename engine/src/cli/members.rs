@@ -37,7 +37,7 @@ fn member(help: &'static str) -> Arg {
 pub(super) fn commands() -> [Command; 8] {
     [
         Command::new("drain")
-            .about("prepares a node for its end: clients are told to ask others, and waited for")
+            .about("prepares a node for shutdown: sends its clients to other nodes, and waits for them")
             .arg(
                 Arg::new("undo")
                     .long("undo")
@@ -51,24 +51,24 @@ pub(super) fn commands() -> [Command; 8] {
             )
             .args(admin_flags()),
         Command::new("leave")
-            .about("has a running node hand over what it keeps, and waits until it has ended")
+            .about("moves a running node's data to other members, and waits until the node exits")
             .arg(force("also where fewer members are left than there are to be copies of each key; with fewer than a write needs, \
                  writes are refused until `gridkv replicas` lowers the number"))
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("remove")
-            .about("removes a member that is gone for good: others get copies of what it kept")
+            .about("removes a member that is gone for good: its data is copied from the other replicas")
             .arg(member("its name, or its identity"))
             .arg(force("also if it is alive"))
             .arg(accept_loss(LOSS))
             .args(admin_flags()),
         Command::new("revoke")
-            .about("shuts out whoever has a key, from all members and for good")
+            .about("bans a node's key from all members, permanently")
             .arg(member("the public key, or the name of the member who has it: it is removed"))
             .arg(accept_loss(LOSS))
             .args(admin_flags()),
         Command::new("cancel")
-            .about("has a member stay that was to leave, or to be removed, and has not gone yet")
+            .about("cancels a leave or a removal that has not finished")
             .arg(member("its name, or its identity"))
             .args(admin_flags()),
         Command::new("replicas")
@@ -81,13 +81,13 @@ pub(super) fn commands() -> [Command; 8] {
             ))
             .args(admin_flags()),
         Command::new("repair")
-            .about("has a node compare all its copies with the others' now, and waits until it has")
+            .about("compares a node's data with the other replicas now, and waits for the end")
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("recover")
-            .about("has a node count that waits for what it had lost, when nobody has it any more")
+            .about("lets a node serve again although no other replica has the data that it lost")
             .arg(
-                accept_loss("what was acknowledged and is on no other member is given up")
+                accept_loss("accepts losing acknowledged writes that no other member has")
                     .required(true),
             )
             .args(admin_flags()),

@@ -15,7 +15,7 @@ pub(super) fn command() -> Command {
     let name = Arg::new("name").value_name("NAME");
     let password = flag("password", "TEXT", "the node's password [default: GRIDKV_PASSWORD]");
     Command::new("snapshot")
-        .about("has a running node take a snapshot, and prints its directory on the node")
+        .about("takes a snapshot on a running node, and prints its directory")
         .arg(name.help("letters, digits, `-`, `_` and `.` [default: the time]"))
         .arg(password)
         .arg(

@@ -380,7 +380,7 @@ impl Control {
         body: &[u8],
     ) -> Result<(), &'static str> {
         let peer = context.links.get(link).and_then(|link| link.peer);
-        let peer = peer.ok_or("it has not said who it is")?;
+        let peer = peer.ok_or("the peer has not identified itself")?;
         let is_proven = self.local.security.is_signing();
         let sender = if is_proven { Sender::Proven(peer) } else { Sender::Unproven };
         self.tell_member(context, Input::HeardByLink(peer));
@@ -391,11 +391,11 @@ impl Control {
         if kind == Kind::Command {
             return self.take_call_frame(context, link, body);
         }
-        let malformed = "what it says of the topology cannot be read";
+        let malformed = "the peer sent a malformed topology message";
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
         if *tag == body::ANSWER {
             let Some(target) = context.links.get(link).and_then(|link| link.target) else {
-                return Err("it answers what it was not asked");
+                return Err("the peer sent an unexpected answer");
             };
             let answer = Answer::decode(bytes).map_err(|_| malformed)?;
             self.tell_member(context, Input::Answer(target.address, sender, answer));

@@ -168,7 +168,7 @@ pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<
 /// [`IdentityError`], also without the file, and for what is no file: reading a pipe may never end.
 pub fn load_secret(path: &Path) -> Result<String, IdentityError> {
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
-        return Err(failed("read", path)(io::Error::other("it is no regular file")));
+        return Err(failed("read", path)(io::Error::other("it is not a regular file")));
     }
     read(path)?.ok_or_else(|| failed("read", path)(rustix::io::Errno::NOENT.into()))
 }

@@ -52,7 +52,7 @@ impl LinkLog {
             self.latest = Some((target.address, why.to_owned()));
             tracing::warn!(%address, why, "a peer and this node do not agree to talk");
         } else {
-            tracing::warn!(from = %address.ip(), why, "somebody who has connected is refused");
+            tracing::warn!(from = %address.ip(), why, "refused a connection to the cluster port");
         }
     }
 

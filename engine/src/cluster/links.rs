@@ -506,7 +506,7 @@ impl Links {
         let local = Arc::clone(&self.local);
         let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
         let LinkState::Shaking(connection, handshake, _) = &mut link.state else {
-            return Err("it shakes hands again".to_owned());
+            return Err("the peer repeated its handshake".to_owned());
         };
         let connection = *connection;
         let is_revoked = |id: MemberId| self.revoked.contains(&id);

@@ -67,7 +67,7 @@ impl StateWriter {
     pub(super) fn take_done(&self) -> bool {
         match self.state.load(Ordering::Acquire) {
             DONE => self.state.swap(IDLE, Ordering::AcqRel) == DONE,
-            FAILED => panic!("what was promised to the cluster cannot be kept"),
+            FAILED => panic!("cannot write the cluster's state to disk"),
             _ => false,
         }
     }

@@ -174,7 +174,7 @@ impl Runtime {
                 continue;
             }
             let body = body::read(frame.body).filter(|_| frame.kind == Kind::Handshake);
-            let body = body.ok_or("it has not said who it is")?;
+            let body = body.ok_or("the peer has not identified itself")?;
             let change = links.on_handshake(id, body)?;
             if let Some(Change::Opened(_)) = change {
                 reader.admit(links.receive_seal(id));
@@ -202,7 +202,7 @@ impl Runtime {
                 });
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
             }
-            Kind::Handshake => Err("it shakes hands again".to_owned()),
+            Kind::Handshake => Err("the peer repeated its handshake".to_owned()),
             Kind::Command if !links.is_control(id) => {
                 let node = links.node_of(id).ok_or("it is not a member")?;
                 let body = body()?;
@@ -220,7 +220,7 @@ impl Runtime {
             kind @ (Kind::Agreement | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
                 let taken = self.with_control(|it, context| it.take_frame(context, id, kind, body));
-                let nobody = "it speaks of the cluster to a core that does not speak for the node";
+                let nobody = "the peer sent a control message to a data core";
                 taken.unwrap_or(Err(nobody))?;
                 Ok(1)
             }

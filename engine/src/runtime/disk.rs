@@ -10,7 +10,7 @@ use super::{CoreState, Runtime};
 
 impl CoreState {
     /// Handles the end of a disk operation.
-    #[expect(clippy::needless_pass_by_value, reason = "an end is told once")]
+    #[expect(clippy::needless_pass_by_value, reason = "an operation completes once")]
     pub(crate) fn on_completed(&self, completed: Completed) {
         // SAFETY: only rings make these, one for each finished operation. The ring of this core is
         // given only the operations of this port, so this is the end of one of them.

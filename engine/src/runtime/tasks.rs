@@ -30,7 +30,7 @@ use super::turns::{Phase, Turns};
 pub(crate) enum Urgency {
     /// A client, for an answer that takes few steps. The loop of the core runs here too.
     Client,
-    /// A client that has asked for much work, or no client.
+    /// Background work, and long requests: they yield to everything else.
     Background,
     /// The embedding service, for whatever it does.
     Service,
@@ -116,7 +116,7 @@ fn timed<T>(
             tracing::warn!(
                 name,
                 ?took,
-                "a task did not yield: the core has served nobody meanwhile"
+                "a task did not yield, and has delayed all clients of its core"
             );
         }
         if let Some(name) = name {

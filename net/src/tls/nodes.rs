@@ -50,7 +50,11 @@ impl Nodes {
         let key = provider.key_provider.load_private_key(PrivateKeyDer::Pkcs8(secret));
         let key = key.expect("any 32 bytes are a secret key");
         let public = CertificateDer::from([&PUBLIC[..], public].concat());
-        assert_eq!(key.public_key().as_deref(), Some(&*public), "they belong together");
+        assert_eq!(
+            key.public_key().as_deref(),
+            Some(&*public),
+            "the public key matches the private key"
+        );
         let own = Arc::new(CertifiedKey::new(vec![public], key));
         let any = Arc::new(AnyKey(Arc::clone(&provider)));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))

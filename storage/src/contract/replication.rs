@@ -144,7 +144,7 @@ fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
     let mut from = Some(first);
     while let Some(at) = from {
         from = store.forget(at, last, 100);
-        assert!(from.is_none_or(|next| next > at && next <= last), "it makes progress");
+        assert!(from.is_none_or(|next| next > at && next <= last), "the walk advances");
     }
     let is_gone = |token: Token| (first..=last).contains(&token);
     let mut left = 0;

@@ -110,7 +110,7 @@ impl Manifest {
             () if !is_segment_size(self.segment_bytes as usize) => {
                 Some("its segments have a size that none can have")
             }
-            () if !is_id => Some("its id is none"),
+            () if !is_id => Some("its id is invalid"),
             () => None,
         }
     }
@@ -126,7 +126,7 @@ pub(super) fn seal(mut text: String) -> String {
 /// Parses a whole file of this format.
 pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, Flaw> {
     let damage = |reason: &str| Flaw::Damage(reason.to_owned());
-    let text = std::str::from_utf8(bytes).map_err(|_| damage("it is no text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not text"))?;
     let (body, last) = match text.rfind(SUM) {
         Some(at) => (&text[..at], &text[at + SUM.len()..]),
         None => return Err(damage("its last line is missing")),
@@ -194,7 +194,7 @@ impl<'de> Deserialize<'de> for Hex {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let digits = String::deserialize(deserializer)?;
         let number = u64::from_str_radix(&digits, 16);
-        number.map(Self).map_err(|_| D::Error::custom("it is no hexadecimal number"))
+        number.map(Self).map_err(|_| D::Error::custom("it is not a hexadecimal number"))
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
             ("67108864", "134217728", "its segments have a size that none can have"),
             ("67108864", "67108863", "its segments have a size that none can have"),
             ("fefefefefefefefefefefefefefefefe", "fe", "token_secret is no secret"),
-            ("00112233", "", "its id is none"),
+            ("00112233", "", "its id is invalid"),
             ("format = 2\n", "format = 2\ncolour = 3\n", "unknown field `colour`"),
             ("format = 2\n", "format = \n", ""),
             ("format = 2\n", "", "missing field `format`"),

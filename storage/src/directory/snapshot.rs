@@ -311,7 +311,7 @@ impl List {
         if list.shards.iter().flat_map(|shard| &shard.files).all(is_plain) {
             Ok(list)
         } else {
-            Err(Flaw::Damage("it lists a file that is none of a log".to_owned()))
+            Err(Flaw::Damage("it lists a file that is not part of a log".to_owned()))
         }
     }
 

@@ -252,7 +252,7 @@ impl Table {
     fn remove(&mut self, slot: u32) -> Job {
         let entry = &mut self.slots[slot as usize];
         let job = entry.job.take().expect("a job is removed once");
-        assert!(!job.is_with_kernel, "what the kernel uses stays in the table");
+        assert!(!job.is_with_kernel, "an operation stays in the table while the kernel has it");
         entry.generation = (entry.generation + 1) & GENERATION_MASK;
         self.free.push(slot);
         job
@@ -443,7 +443,7 @@ impl IoPort {
         };
         driver.fill(&mut self.0.table.borrow_mut());
         if wait && driver.in_flight == 0 {
-            return Err(io::Error::other("nothing is under way that could be waited for"));
+            return Err(io::Error::other("an operation is under way"));
         }
         driver.turn(&self.0.table, wait)
     }

@@ -354,7 +354,7 @@ impl<D: Disk> FileStorage<D> {
     fn written_lately(&mut self) -> u64 {
         let now = self.log.now();
         let written = self.log.counters.record_bytes;
-        assert!(written >= self.compaction.written_bytes, "what was written stays so");
+        assert!(written >= self.compaction.written_bytes, "written bytes never fall");
         let since = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
             let was_unused = self.uses_since() < USES_PER_INTERVAL_FEW;

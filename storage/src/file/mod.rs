@@ -353,7 +353,7 @@ impl<D: Disk> FileStorage<D> {
     fn forsake(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         let file = self.log.file_mut(known.place.file);
-        assert!(file.live_bytes >= bytes, "what is live is counted");
+        assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
     }
 

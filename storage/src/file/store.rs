@@ -140,7 +140,10 @@ impl<D: Disk> Records for FileStorage<D> {
         self.log.set_joined(true);
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
-            assert!(matches!(applied, Ok(Applied::Won { .. })), "it was admitted: {applied:?}");
+            assert!(
+                matches!(applied, Ok(Applied::Won { .. })),
+                "an admitted write wins: {applied:?}"
+            );
         }
         self.log.set_joined(false);
         self.memory_bytes_max = bound;
@@ -253,7 +256,7 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn unpin(&mut self) {
-        assert!(self.pin_count > 0, "what is pinned is unpinned once");
+        assert!(self.pin_count > 0, "the store is pinned");
         self.pin_count -= 1;
     }
 

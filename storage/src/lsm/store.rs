@@ -107,7 +107,10 @@ impl Records for LsmStorage {
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
             let known = self.known(*token, mutation.key).expect("the key is loaded");
-            assert!(known.is_none_or(|known| known.version < mutation.version), "it is newer");
+            assert!(
+                known.is_none_or(|known| known.version < mutation.version),
+                "the write is newer than the record"
+            );
             self.merge(*token, mutation, now, known);
         }
     }

@@ -384,7 +384,10 @@ impl Records for MemoryStorage {
         let bound = self.memory_bytes_max.take();
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
-            assert!(matches!(applied, Ok(Applied::Won { .. })), "it was admitted: {applied:?}");
+            assert!(
+                matches!(applied, Ok(Applied::Won { .. })),
+                "an admitted write wins: {applied:?}"
+            );
         }
         self.memory_bytes_max = bound;
     }

@@ -120,7 +120,7 @@ fn records(
         };
         looked_at += STEP_COUNT;
         let Some(next) = next else { return Ok(writer.finish(None)) };
-        assert!(next > from, "it makes progress");
+        assert!(next > from, "the walk advances");
         if writer.len() >= ANSWER_BYTES || looked_at >= LOOKED_AT_MAX {
             return Ok(writer.finish(Some(next)));
         }

@@ -291,7 +291,7 @@ impl<S> Replicated<S> {
     /// As [`Keyspace::clear`](crate::Keyspace::clear).
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
-        assert!(self.store.floor() >= version, "nothing older comes back");
+        assert!(self.store.floor() >= version, "the floor covers the flush");
         if let Some(changes) = &mut self.changes {
             changes.push_cleared(version);
         }
@@ -388,7 +388,10 @@ impl<S> Replicated<S> {
     }
 
     fn hand_on(&mut self, source: S, answer: replication::Answer, until: Option<LogPosition>) {
-        assert!(until.is_none_or(|until| until <= self.store.appended()), "it will be durable");
+        assert!(
+            until.is_none_or(|until| until <= self.store.appended()),
+            "a held position was appended"
+        );
         if until.is_some() && self.store_durability != Durability::Commit {
             // Otherwise the store could delay the write.
             self.store.request_commit();

@@ -235,7 +235,7 @@ impl SyncReader {
         if from < oldest {
             return Read::Overrun { oldest };
         }
-        assert!(is_sensible, "what was not overwritten is as it was written");
+        assert!(is_sensible, "an entry that was not overwritten is intact");
         if word_count == 0 {
             return Read::Overrun { oldest: from.next() };
         }

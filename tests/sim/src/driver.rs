@@ -144,7 +144,7 @@ pub(crate) enum Effect {
         /// The reply, as an entry of a frame.
         entry: Vec<u8>,
     },
-    /// Tell the node's membership that the core lacks nothing any more that peers have.
+    /// Tell the node's membership that the core has caught up with its peers.
     CaughtUp,
     /// Tell the membership that the core has filled slots that are moving to the node.
     Filled(Vec<Filled>),

@@ -163,7 +163,9 @@ fn hard_patterns_end_only_their_subscription() {
     for pattern in [format!("*{}b", "a".repeat(1_000)), "*".repeat(6_000_000) + "b"] {
         for request in [&["KEYS", &pattern][..], &["SCAN", "0", "MATCH", &pattern, "COUNT", "9999"]]
         {
-            let Value::Error(refusal) = client.call(request) else { panic!("it was compared") };
+            let Value::Error(refusal) = client.call(request) else {
+                panic!("the ballot is above the promise")
+            };
             assert!(refusal.starts_with(b"ERR it takes too long to compare keys"));
         }
     }

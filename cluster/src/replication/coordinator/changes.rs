@@ -282,7 +282,7 @@ impl Coordinator {
                 round.start_over();
                 self.try_round(now, id);
             }
-            Phase::Ended => unreachable!("a round that has ended is none"),
+            Phase::Ended => unreachable!("an ended round is removed"),
         }
     }
 
@@ -343,7 +343,7 @@ impl Coordinator {
         let Some(round) = self.rounds.get(&computing.round) else { return };
         let ballot = round.ballot;
         if let Computed::Put(mut draft) = computed {
-            assert_eq!(draft.mutation().key, &*round.common.key, "it replaces what was there");
+            assert_eq!(draft.mutation().key, &*round.common.key, "a change writes its own key");
             computing.put(op, &mut draft, ballot);
         }
         self.compute_next(now, computing);

@@ -325,7 +325,7 @@ impl Coordinator {
         let until = now.at + self.config.request_timeout;
         let value_bytes = match &work {
             Work::Write(draft) => {
-                assert_eq!(draft.mutation().key, key, "what is written is about the key");
+                assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
                 draft.mutation().value.map_or(0, <[u8]>::len)
             }
             Work::Read | Work::Change => 0,
@@ -554,9 +554,15 @@ impl Coordinator {
     fn assert_invariants(&self) {
         assert_eq!(self.rounds.len(), self.keys.len(), "a key has one round");
         assert!(self.rounds.len() * 2 <= self.ops.count(), "a round is for a change at least");
-        assert!(self.clocks.waiting_count() <= self.ops.count(), "what waits is under way");
-        assert!(self.reads.len() <= self.ops.count(), "what a read will tell is for a read");
-        assert!(self.ops.count() > 0 || self.account.bytes() == 0, "nothing holds nothing");
+        assert!(
+            self.clocks.waiting_count() <= self.ops.count(),
+            "operations that wait for clocks are open"
+        );
+        assert!(self.reads.len() <= self.ops.count(), "each saved record belongs to an open read");
+        assert!(
+            self.ops.count() > 0 || self.account.bytes() == 0,
+            "an idle coordinator holds no bytes"
+        );
         assert!(self.next_sequence > 0);
         #[cfg(debug_assertions)]
         self.assert_rounds();

@@ -464,7 +464,7 @@ impl Agreement {
 
     fn promise(&mut self, via: Via, ballot: Ballot, latest: u64) {
         let Vote { accepted, .. } = self.kept.vote.clone();
-        assert!(self.kept.vote.promise(ballot), "it was compared");
+        assert!(self.kept.vote.promise(ballot), "the ballot is above the promise");
         self.keep();
         let voter = self.own.member.id;
         self.answer(via, Answer::Promised { voter, ballot, accepted, latest });
@@ -685,10 +685,7 @@ impl Agreement {
         }
         assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
         assert!(self.prepares.len() <= PREPARE_COUNT_MAX);
-        assert!(
-            self.prepares.is_empty() || self.freeze.is_some(),
-            "who is surveyed takes no writes"
-        );
+        assert!(self.prepares.is_empty() || self.freeze.is_some(), "a surveyed node is frozen");
     }
 }
 

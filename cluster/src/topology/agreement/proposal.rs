@@ -184,7 +184,7 @@ impl Proposal {
             let found = found.clone();
             self.is_own = false;
             let can_be = self.set_change(found);
-            assert!(can_be, "it was looked at when it was promised");
+            assert!(can_be, "a promised change is valid");
         } else {
             self.raise_cut();
         }

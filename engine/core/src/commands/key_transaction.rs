@@ -96,8 +96,7 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     let deadline = scope.effort().clock().monotonic() + KEY_BLOCK_MAX;
     for request in requests {
         if scope.effort().clock().monotonic() > deadline {
-            let text =
-                "ERR in a cluster a block on one key takes at most 50 ms: nothing of it was done";
+            let text = "ERR in a cluster a transaction on one key may take 50 ms: this one took longer, and changed nothing";
             return Err(Failure::text(text));
         }
         match request {

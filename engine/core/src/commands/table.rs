@@ -150,7 +150,7 @@ pub static ALL: &[Command] = &[
     command(("client|trackinginfo", 2, (0, 0, 0), CONNECTION, "connection", "6.2.0", Run::Session,
         "Says that nothing is tracked.")),
     command(("client|unblock", -3, (0, 0, 0), ADMIN, "connection", "5.0.0", Run::Session,
-        "Unblocks no client: none of them blocks.")),
+        "Returns 0: GridKV has no blocking commands.")),
     command(("client|unpause", 2, (0, 0, 0), ADMIN, "connection", "6.2.0", Run::Task,
         "Ends what CLIENT PAUSE has begun.")),
     command(("cluster", -2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Container,

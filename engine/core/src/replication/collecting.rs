@@ -38,7 +38,7 @@ impl Replication {
             let shard = shards.of(at);
             let (next, last) =
                 (shard.forget_dead(at, self.collecting.through, TURN_COUNT), shard.range().last());
-            assert!(next.is_none_or(|next| next > at), "it makes progress");
+            assert!(next.is_none_or(|next| next > at), "the walk advances");
             let end = shards.ends().map(|(_, end)| end);
             self.collecting.at = next.or_else(|| last.next().filter(|next| Some(*next) <= end));
         }

@@ -248,7 +248,7 @@ impl Replication {
         record: Option<Archive>,
     ) {
         let mut pending = self.pending.remove(&op).expect("an operation ends once");
-        assert_eq!(pending.step, Step::Read, "nobody else asks for a record");
+        assert_eq!(pending.step, Step::Read, "only reads get a record");
         self.traces.end(now.at, Traced::Whole(op), "done");
         let found =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
@@ -256,7 +256,7 @@ impl Replication {
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = pending.runner.run(shards, DryRun::known(record, version));
-        assert!(!matches!(effect, Effect::Wrote(_)), "what only reads does not write");
+        assert!(!matches!(effect, Effect::Wrote(_)), "a read command does not write");
         self.end(pending.runner, Ok(()), found);
     }
 
@@ -273,7 +273,7 @@ impl Replication {
             // Its deadline has passed meanwhile.
             None => Computed::Keep,
             Some(pending) => {
-                assert_eq!(pending.step, Step::Change, "nobody else is asked");
+                assert_eq!(pending.step, Step::Change, "only changes are computed");
                 match pending.runner.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,

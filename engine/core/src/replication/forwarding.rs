@@ -47,7 +47,7 @@ use crate::request::{Request, RequestHeader};
 use crate::resp::Protocol;
 use crate::shards::Shards;
 
-const UNKNOWN: &str = "a command is none that is handed over";
+const UNKNOWN: &str = "the peer forwarded an unknown command";
 
 /// The error if it is unknown whether another node has run the command.
 const UNANSWERED: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
@@ -176,17 +176,17 @@ impl Forwarding {
     pub(super) fn end_here(&mut self, token: Token, is_for_others: bool) -> VecDeque<Incoming> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
         let count = queue.count_here(is_for_others);
-        assert!(*count > 0, "what has ended here was begun here");
+        assert!(*count > 0, "a local command was begun");
         *count -= 1;
         self.end(token)
     }
 
     fn end_away(&mut self, token: Token, is_relayed: bool) -> VecDeque<Incoming> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        assert!(queue.away > 0, "what has come back was handed over");
+        assert!(queue.away > 0, "an answered command was forwarded");
         queue.away -= 1;
         queue.relayed -= u32::from(is_relayed);
-        assert!(queue.relayed <= queue.away, "what is relayed is away");
+        assert!(queue.relayed <= queue.away, "relayed commands count as forwarded");
         self.end(token)
     }
 
@@ -268,7 +268,7 @@ impl Replication {
         runner: Runner,
         entry: Vec<u8>,
     ) {
-        assert_ne!(route, Route::Stays, "what stays is not sent");
+        assert_ne!(route, Route::Stays, "a local command is not forwarded");
         let (id, token) = (self.forwarding.next_id, runner.token());
         self.forwarding.next_id += 1;
         // The other node has the full time limit from when it begins.

@@ -107,7 +107,7 @@ impl Replication {
                 }
             }
         }
-        assert!(next.is_none_or(|next| next >= at), "it does not go back");
+        assert!(next.is_none_or(|next| next >= at), "the walk does not go back");
         self.leaving.at = next.filter(|next| *next <= end);
     }
 }

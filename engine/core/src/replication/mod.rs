@@ -109,7 +109,7 @@ pub enum ReplicationOutput {
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a peer's command.
     CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Tell the node's membership that this core lacks nothing any more that peers have. `unsure_count`
+    /// Tell the node's membership that this core has caught up with its peers. `unsure_count`
     /// is the number of parts of which all replicas may have lacked something.
     CaughtUp { unsure_count: usize },
     /// Tell the membership that this core has filled slots that are moving here.
@@ -693,7 +693,7 @@ impl Replication {
 
     fn assert_invariants(&self) {
         assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
-        assert!(self.incoming.is_empty(), "what was asked was begun");
+        assert!(self.incoming.is_empty(), "all incoming commands were begun");
     }
 }
 

@@ -239,7 +239,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             QueuedReply::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
             _ => panic!("a reply is completed once"),
         };
-        assert_eq!(waiting.gather, Gather::One, "what is gathered is not a whole reply");
+        assert_eq!(waiting.gather, Gather::One, "a gathered reply comes in parts");
         all.extend(if waiting.is_mute { Vec::new() } else { pieces });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
         let complete = (waiting.begun.clone(), reply_bytes);

@@ -152,7 +152,7 @@ impl Shard {
     }
 
     fn resume_write_set(&mut self, writes: WriteSet) {
-        assert!(self.overlay.is_none(), "one block at a time");
+        assert!(self.overlay.is_none(), "a shard has one overlay at a time");
         self.overlay = Some(Overlay::WriteSet(writes));
     }
 

@@ -592,7 +592,7 @@ impl Shard {
         self.replicated.store_mut().turn(now);
         if self.has_log {
             let durable = self.replicated.store().durable();
-            assert!(durable >= self.durable, "what is durable stays so");
+            assert!(durable >= self.durable, "the durable position never falls");
             self.appended = self.replicated.store().appended();
             self.durable = durable;
             self.is_failed = self.replicated.store().has_failed();

@@ -236,11 +236,11 @@ impl Session {
             return self.run_handler(state, block.command(0), &block.words(0));
         }
         let refusal = if !block.watches.is_empty() && !block.is_multi_key() {
-            "WATCH does not hold for a block with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
+            "WATCH does not hold for a transaction with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
         } else if !block.watches.is_empty() {
-            "WATCH holds in a cluster only for a block on the one key that is watched"
+            "WATCH holds in a cluster only for a transaction on the one key that is watched"
         } else if state.settings.cluster.is_multi_strict {
-            "its keys have copies on several nodes, and this node is told to run no such block (multi)"
+            "a transaction over several keys is not isolated in a cluster, and --multi strict refuses it"
         } else {
             state.counters.unisolated += 1;
             if !self.is_mute() {

@@ -35,7 +35,7 @@ impl<T> Inbox<T> {
     /// Adds an item.
     pub(super) fn push(&self, item: T) {
         let is_added = self.try_push(item, usize::MAX);
-        assert!(is_added, "it has no bound");
+        assert!(is_added, "the inbox is unbounded");
     }
 
     /// Adds an item, unless `count_max` wait already. Returns whether it did.

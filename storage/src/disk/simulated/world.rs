@@ -133,7 +133,7 @@ impl DiskState {
                 return Err(Errno::IO.into());
             }
             if self.under_way.is_empty() {
-                return Err(io::Error::other("nothing is under way that could be waited for"));
+                return Err(io::Error::other("an operation is under way"));
             }
             self.pass();
         }

@@ -222,7 +222,7 @@ impl<D: Disk> Log<D> {
     /// Adds a file to the free ones.
     pub(in crate::file) fn set_free(&mut self, file: FileId) {
         let File { bytes, reader_count, .. } = *self.file(file);
-        assert_eq!(reader_count, 0, "nobody reads what is written again");
+        assert_eq!(reader_count, 0, "a reused file has no readers");
         *self.file_mut(file) = File::new(State::Free, SegmentId(0), bytes);
         assert!(!self.free.contains(&file), "a file is free once");
         self.free.push(file);

@@ -420,7 +420,7 @@ impl<D: Disk> Log<D> {
         assert!(commit.record_count > 0, "a commit is opened for a record");
         active.end += commit.bytes.len().next_multiple_of(BLOCK_BYTES);
         active.commit_index += 1;
-        assert!(active.end <= active.bytes, "what was admitted has room");
+        assert!(active.end <= active.bytes, "an admitted record fits its file");
         let end = u32::try_from(active.end).expect("a segment has at most 64 MiB");
         let file = active.file;
         self.queue_bytes += commit.bytes.len();

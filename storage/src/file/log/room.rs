@@ -48,7 +48,7 @@ impl<D: Disk> Log<D> {
 
     /// Sets whether the following records were admitted together.
     pub(in crate::file) fn set_joined(&mut self, is_joined: bool) {
-        assert_ne!(self.is_joined, is_joined, "one block at a time");
+        assert_ne!(self.is_joined, is_joined, "a shard has one overlay at a time");
         self.is_joined = is_joined;
     }
 

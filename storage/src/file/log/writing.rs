@@ -133,7 +133,7 @@ impl<D: Disk> Log<D> {
 
     fn set_durable(&mut self, position: LogPosition, end: (SegmentId, u32)) {
         assert!(position >= self.durable);
-        assert!(position <= self.written, "what is durable was written");
+        assert!(position <= self.written, "a durable position was written");
         self.durable = position;
         self.durable_end = end;
         // There is one write at a time, so all written data is durable, or still needs a sync.
