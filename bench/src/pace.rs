@@ -14,6 +14,13 @@ use crate::workload::stream_rng;
 /// Streams of random numbers for schedules, separate from those for requests.
 const SCHEDULE_STREAMS: u64 = 1 << 32;
 
+/// One of the threads that share a load.
+#[derive(Clone, Copy, Debug)]
+pub struct ThreadShare {
+    pub thread: usize,
+    pub thread_count: usize,
+}
+
 /// How requests follow one another.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
@@ -34,12 +41,12 @@ impl Pace {
     pub fn schedule(
         self,
         origin: Instant,
-        (thread, thread_count): (usize, usize),
+        ThreadShare { thread, thread_count }: ThreadShare,
         seed: u64,
     ) -> Option<Schedule> {
         let Self::Open { rate, arrivals } = self else { return None };
         let rng = stream_rng(seed, SCHEDULE_STREAMS + thread as u64);
-        Some(Schedule::new(origin, rate, arrivals, (thread, thread_count), rng))
+        Some(Schedule::new(origin, rate, arrivals, ThreadShare { thread, thread_count }, rng))
     }
 }
 
@@ -74,7 +81,7 @@ impl Schedule {
         origin: Instant,
         rate: f64,
         arrivals: Arrivals,
-        (thread, thread_count): (usize, usize),
+        ThreadShare { thread, thread_count }: ThreadShare,
         rng: Rng,
     ) -> Self {
         assert!(rate.is_finite());
@@ -121,14 +128,15 @@ mod tests {
             .collect()
     }
 
-    fn schedule(arrivals: Arrivals, part: (usize, usize)) -> Schedule {
+    fn schedule(arrivals: Arrivals, thread: usize, thread_count: usize) -> Schedule {
+        let part = ThreadShare { thread, thread_count };
         Schedule::new(Instant::now(), 1000.0, arrivals, part, Rng::with_seed(5))
     }
 
     #[test]
     fn fixed_arrivals_of_all_threads_interleave() {
-        let mut all = starts(schedule(Arrivals::Fixed, (0, 2)), 500);
-        all.extend(starts(schedule(Arrivals::Fixed, (1, 2)), 500));
+        let mut all = starts(schedule(Arrivals::Fixed, 0, 2), 500);
+        all.extend(starts(schedule(Arrivals::Fixed, 1, 2), 500));
         all.sort_by(f64::total_cmp);
         for (index, at) in all.into_iter().enumerate() {
             assert!((at - index as f64 / 1000.0).abs() < 1e-6, "request {index} at {at}");
@@ -138,7 +146,7 @@ mod tests {
     /// Poisson arrivals keep the rate and vary as much as they should.
     #[test]
     fn poisson_arrivals_keep_rate_and_variance() {
-        let all = starts(schedule(Arrivals::Poisson, (0, 1)), 100_000);
+        let all = starts(schedule(Arrivals::Poisson, 0, 1), 100_000);
         let gaps: Vec<f64> = all.windows(2).map(|pair| pair[1] - pair[0]).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let variance = gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64;

@@ -219,8 +219,8 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
     let own = Arc::clone(service);
     let started = std::thread::Builder::new().name("gridkv-admin".to_owned()).spawn(move || {
         let served = stream.set_write_timeout(Some(LIMIT)).and_then(|()| match &own.tls {
-            None => serve(stream, (number, client), &own),
-            Some(tls) => serve(tls.serve(stream), (number, client), &own),
+            None => serve(stream, number, client, &own),
+            Some(tls) => serve(tls.serve(stream), number, client, &own),
         });
         own.unidentified.leave(number);
         if let Err(error) = served {
@@ -235,12 +235,13 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
 /// Answers the one request of a connection. The door ends the connection when the request takes too long.
 fn serve(
     mut stream: impl Read + Write,
-    (number, client): (u64, SocketAddr),
+    number: u64,
+    client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
     let Some(request) = read_request(&mut stream)? else {
         let text = "a GET or POST request of HTTP/1 is needed\n";
-        return respond(&mut stream, TEXT, (400, text));
+        return respond(&mut stream, TEXT, 400, text);
     };
     if request.is_probe() {
         // Who has sent a whole request is no stranger any more, however long a busy node takes for its answer.
@@ -253,7 +254,7 @@ fn serve(
         } else {
             (503, "too many probes are being answered\n".to_owned())
         };
-        let served = respond(&mut stream, TEXT, (status, &text));
+        let served = respond(&mut stream, TEXT, status, &text);
         service.probe_count.fetch_sub(1, Ordering::AcqRel);
         return served;
     }
@@ -261,20 +262,20 @@ fn serve(
         let reason = if status == 401 { Reason::Login } else { Reason::Command };
         let denied = Denied::new(reason, request.target.as_bytes());
         let refusals = &service.handle.node().users.refusals;
-        refusals.note(denied, "admin", (None, client.to_string()), Instant::now());
+        refusals.note(denied, "admin", None, client.to_string(), Instant::now());
         if is_guess {
             service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
         }
-        return respond(&mut stream, TEXT, (status, &text));
+        return respond(&mut stream, TEXT, status, &text);
     }
     if !service.unidentified.leave(number) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let served_count = service.served_count.fetch_add(1, Ordering::AcqRel);
     let served = if served_count < SERVED_COUNT_MAX {
-        serve_allowed(&mut stream, (&request, client), service)
+        serve_allowed(&mut stream, &request, client, service)
     } else {
-        respond(&mut stream, TEXT, (503, "too many requests are being served: try again\n"))
+        respond(&mut stream, TEXT, 503, "too many requests are being served: try again\n")
     };
     service.served_count.fetch_sub(1, Ordering::AcqRel);
     served
@@ -283,7 +284,8 @@ fn serve(
 /// Answers a request of a client that may send it.
 fn serve_allowed(
     stream: &mut (impl Read + Write),
-    (request, client): (&HttpRequest, SocketAddr),
+    request: &HttpRequest,
+    client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
     let (status, body) = match request.method {
@@ -304,13 +306,13 @@ fn serve_allowed(
                 live::stream(stream, &service.handle, &service.history)
             } else {
                 // The browser tries again after a while.
-                respond(stream, TEXT, (503, ""))
+                respond(stream, TEXT, 503, "")
             };
             service.page_count.fetch_sub(1, Ordering::AcqRel);
             streamed
         }
-        (200, "/") => respond(stream, PAGE, (status, &body)),
-        _ => respond(stream, TEXT, (status, &body)),
+        (200, "/") => respond(stream, PAGE, status, &body),
+        _ => respond(stream, TEXT, status, &body),
     }
 }
 
@@ -320,7 +322,7 @@ const PAGE: &str = "text/html; charset=utf-8\r\nContent-Security-Policy: default
                     style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
 /// Sends an answer of this type.
-fn respond(stream: &mut impl Write, kind: &str, (status, body): (u16, &str)) -> io::Result<()> {
+fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::Result<()> {
     let reason = match status {
         200 => "OK",
         400 => "Bad Request",

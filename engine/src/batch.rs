@@ -342,7 +342,7 @@ fn run_items(
         runtime.state.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
-            results.push(start_item(&mut runtime.state, item, (slot, level), &shared));
+            results.push(start_item(&mut runtime.state, item, slot, level, &shared));
         }
     }
     match shared.into_inner() {
@@ -359,7 +359,8 @@ fn run_items(
 fn start_item(
     state: &mut CoreState,
     item: Item,
-    (slot, level): (usize, Level),
+    slot: usize,
+    level: Level,
     shared: &OnceCell<Shared>,
 ) -> Option<ItemResult> {
     let late = |item, result| {

@@ -28,6 +28,13 @@ use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::spin;
 
+/// The key of a call, how it is used, and the bytes that the call holds.
+pub(crate) struct KeyWork {
+    pub(crate) access: Access,
+    pub(crate) key: Vec<u8>,
+    pub(crate) bytes: usize,
+}
+
 /// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
 ///
 /// After [`Engine::shutdown`](crate::Engine::shutdown) every call fails with [`Error::Closed`].
@@ -106,7 +113,7 @@ impl Handle {
         let value = value.into();
         let bytes = value.len();
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
-        let header = (Access::Write, key.as_ref().to_vec(), bytes);
+        let header = KeyWork { access: Access::Write, key: key.as_ref().to_vec(), bytes };
         self.with_owner(header, set, Copies::default()).await
     }
 
@@ -130,7 +137,7 @@ impl Handle {
             ..self.as_command(words, equivalent::outcome)
         };
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
-        self.with_owner((Access::Write, key, bytes), set, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes }, set, copies).await
     }
 
     /// Writes `value` only if the key still has the value of `version`.
@@ -162,7 +169,7 @@ impl Handle {
         let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
         let key = key.as_ref().to_vec();
         let copies = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
-        self.with_owner((Access::Write, key, 0), delete, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, delete, copies).await
     }
 
     /// The value of `key`, whose expiry is changed in the same step: for sessions that live as long as
@@ -186,7 +193,7 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || equivalent::get_and_expire(&key, expiry);
         let copies = self.as_command(words, equivalent::value);
-        self.with_owner((Access::Write, key, 0), touch, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, touch, copies).await
     }
 
     /// Deletes `key` and returns the value that it had. Of several callers at the same time, only one gets
@@ -199,7 +206,7 @@ impl Handle {
         let take = |shard: &mut Shard, key: &[u8]| shard.take(key);
         let key = key.as_ref().to_vec();
         let copies = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
-        self.with_owner((Access::Write, key, 0), take, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, take, copies).await
     }
 
     /// Deletes `key` if it still has the value of `version`. Returns whether it had.
@@ -231,7 +238,7 @@ impl Handle {
         let words = || Some(equivalent::append(&key, &suffix));
         let copies = self.as_command(words, equivalent::length);
         let append = move |shard: &mut Shard, key: &[u8]| shard.append(key, &suffix);
-        self.with_owner((Access::Write, key, bytes), append, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, copies).await
     }
 
     /// Whether `key` has a value.
@@ -255,7 +262,7 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || Some(equivalent::increment(&key, delta));
         let copies = self.as_command(words, equivalent::integer);
-        self.with_owner((Access::Write, key, 0), add, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, add, copies).await
     }
 
     /// Sets or removes the expiry of `key`. Returns whether the key has a value.
@@ -267,7 +274,7 @@ impl Handle {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         let key = key.as_ref().to_vec();
         let copies = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
-        self.with_owner((Access::Write, key, 0), expire, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, copies).await
     }
 
     /// The time until `key` expires: `None` without a value, `Some(None)` if it never expires.
@@ -420,7 +427,7 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.with_owner((access, key, 0), work, Copies::default()).await
+        self.with_owner(KeyWork { access, key, bytes: 0 }, work, Copies::default()).await
     }
 
     /// The call as a command for another node, in a cluster.
@@ -436,7 +443,7 @@ impl Handle {
     /// Like [`Handle::on_owner`], for work that carries `bytes` besides the key.
     async fn with_owner<T: Send + 'static>(
         &self,
-        (access, key, bytes): (Access, Vec<u8>, usize),
+        KeyWork { access, key, bytes }: KeyWork,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         copies: Copies<T>,
     ) -> Result<T, Error> {

@@ -444,8 +444,8 @@ impl Builder {
     /// [`OpenError`], with a remedy for each case; nothing is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
-        let registries = (self.registry, self.transports);
-        let (threads, _) = Threads::start(self.config, registries, self.services, false)?;
+        let (threads, _) =
+            Threads::start(self.config, self.registry, self.transports, self.services, false)?;
         let mut engine = Engine { admin: None, threads };
         engine.start_admin(admin)?;
         Ok(engine)
@@ -462,8 +462,8 @@ impl Builder {
     /// When the thread already has an executor of [`glommio`], as with a second `LocalCore`.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
-        let registries = (self.registry, self.transports);
-        let (threads, hosted) = Threads::start(self.config, registries, self.services, true)?;
+        let (threads, hosted) =
+            Threads::start(self.config, self.registry, self.transports, self.services, true)?;
         let engine = Engine { admin: None, threads };
         let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
         core.engine_mut().start_admin(admin)?;

@@ -23,11 +23,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ambassador::delegatable_trait;
+use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+
+use crate::disk::{IoPort, SharedRoom, SyncMethod};
 
 pub use self::eviction::Eviction;
 pub use self::stats::{LogStats, Stats};
-use crate::disk::{IoPort, SharedRoom, SyncMethod};
-use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 /// The state that a deleted or expired record leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -515,7 +517,7 @@ pub trait Replicable {
     /// last. These are in memory, so the call never waits.
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
@@ -647,6 +649,7 @@ impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 pub mod parts {
     pub use std::time::Duration;
 
+    pub use gridkv_cluster::anti_entropy::Stretch;
     pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
     pub use super::{

@@ -39,7 +39,7 @@ impl Crowd {
         let (is_over, connected_count) = (Arc::default(), Arc::default());
         let (over, connected) = (Arc::clone(&is_over), Arc::clone(&connected_count));
         let beginning = beginning.to_vec();
-        let run = move || press(address, count, &beginning, (&over, &connected));
+        let run = move || press(address, count, &beginning, &over, &connected);
         Self { is_over, connected_count, thread: Some(std::thread::spawn(run)) }
     }
 
@@ -62,7 +62,8 @@ fn press(
     address: SocketAddr,
     count: usize,
     beginning: &[u8],
-    (is_over, connected_count): (&AtomicBool, &AtomicUsize),
+    is_over: &AtomicBool,
+    connected_count: &AtomicUsize,
 ) {
     let mut strangers: Vec<Option<Stranger>> =
         std::iter::repeat_with(|| None).take(count).collect();

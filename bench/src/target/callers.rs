@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{Failure, GeneratorCost, Measurement, ServerCost, pin, thread_cpu_time};
 use crate::options::MeasureOptions;
-use crate::pace::Schedule;
+use crate::pace::{Schedule, ThreadShare};
 use crate::proc::{CpuTime, ServerProcess, thread_cpu_wait};
 use crate::progress::{Goal, Progress};
 use crate::record::{Answer, Recorder, Sample};
@@ -58,7 +58,7 @@ pub fn call(
         .into_iter()
         .enumerate()
         .map(|(thread, calls)| {
-            let part = (thread, thread_count);
+            let part = ThreadShare { thread, thread_count };
             Caller::new(calls, workload, options, part, start, timeline.feed())
         })
         .collect();
@@ -169,7 +169,7 @@ impl Caller {
         calls: Box<dyn Calls>,
         workload: &Workload,
         options: &MeasureOptions,
-        (thread, thread_count): (usize, usize),
+        ThreadShare { thread, thread_count }: ThreadShare,
         start: Instant,
         feed: Feed,
     ) -> Self {
@@ -179,7 +179,11 @@ impl Caller {
         Self {
             calls,
             requests: workload.requests(part),
-            schedule: options.pace().schedule(start, (thread, thread_count), workload.seed),
+            schedule: options.pace().schedule(
+                start,
+                ThreadShare { thread, thread_count },
+                workload.seed,
+            ),
             pipeline: options.pipeline,
             measure_at,
             end_at: options.requests.is_none().then(|| measure_at + options.duration),

@@ -128,7 +128,7 @@ impl Pair {
     fn connect(&self) -> io::Result<[Stream; 2]> {
         let [(accepting, options), (dialling, own)] = &self.ends;
         let encryption = self.transport.encryption();
-        Stream::connect((dialling, own), (accepting, options), encryption)
+        Stream::connect(dialling, own, accepting, options, encryption)
     }
 
     fn measure(&self, size: usize, duration: Duration, figures: &mut Figures) -> io::Result<()> {

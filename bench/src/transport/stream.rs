@@ -22,8 +22,10 @@ pub(super) struct Stream {
 impl Stream {
     /// Connects two endpoints.
     pub(super) fn connect(
-        (dialling, own): (&Endpoint, &Options),
-        (accepting, options): (&Endpoint, &Options),
+        dialling: &Endpoint,
+        own: &Options,
+        accepting: &Endpoint,
+        options: &Options,
         encryption: Encryption,
     ) -> io::Result<[Self; 2]> {
         let dialled = dialling.streams.dial(options.address)?;

@@ -24,11 +24,6 @@ impl Stretch {
         (first <= last).then_some(Self { first, last })
     }
 
-    /// First and last token, for a walk.
-    pub(super) const fn span(self) -> (Token, Token) {
-        (self.first, self.last)
-    }
-
     /// True when the range contains a token.
     #[must_use]
     pub fn contains(self, token: Token) -> bool {

@@ -32,6 +32,7 @@ mod digest;
 mod old;
 mod pass;
 mod section;
+mod stats;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +46,7 @@ pub use self::digest::{Digest, PART_COUNT, Stretch};
 pub use self::pass::{NEWER_COUNT_MAX, VERSION_COUNT_MAX, compare};
 use self::pass::{Pass, PassProgress};
 use self::section::{Merged, Peer, Section, sections};
+pub use self::stats::{Compared, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
 use crate::probe;
@@ -90,7 +92,7 @@ pub trait Versions {
     /// entries or at the end of the first token's shard, and returns the token to continue from in that shard.
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
@@ -103,7 +105,7 @@ pub trait Versions {
 fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
     let (mut only, mut count) = (None, 0);
     let mut note = |_, version| (only, count) = (Some(version), count + 1);
-    versions.walk_versions((token, token), 1, &mut note);
+    versions.walk_versions(Stretch { first: token, last: token }, 1, &mut note);
     only.filter(|_| count == 1)
 }
 
@@ -143,47 +145,6 @@ pub enum AntiEntropyOutput {
         /// Sections without enough replicas that surely have all acknowledged writes: some may be lost.
         unsure_count: usize,
     },
-}
-
-/// Counters of one core since its start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// Comparisons of a section with a peer.
-    pub compared: u64,
-    /// Comparisons that failed and had to restart.
-    pub failed: u64,
-    /// Questions sent to peers.
-    pub questions: u64,
-    /// Records fetched.
-    pub records: u64,
-    /// Bytes of the records fetched.
-    pub record_bytes: u64,
-}
-
-impl Stats {
-    /// Adds the counters of another core.
-    pub const fn add(&mut self, other: &Self) {
-        self.compared += other.compared;
-        self.failed += other.failed;
-        self.questions += other.questions;
-        self.records += other.records;
-        self.record_bytes += other.record_bytes;
-    }
-}
-
-/// Progress of the comparison with one peer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Compared {
-    /// Sections that are compared with this peer.
-    pub section_count: usize,
-    /// Sections compared since this node was started, or since their replicas changed.
-    pub compared_count: usize,
-    /// Sections that are due for a comparison.
-    pub waiting_count: usize,
-    /// Sections that may lack writes because this node or the peer was away.
-    pub scan_count: usize,
-    /// Time of the oldest last comparison.
-    pub since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -379,8 +340,7 @@ impl AntiEntropy {
 
     /// Cuts the sections of a new topology. Sections with the same replicas keep their state.
     fn cut_sections(&mut self, now: Instant, view: &View) {
-        let cut =
-            sections(view, &self.shards, (self.config.quorums, self.config.section_slots), now);
+        let cut = sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let former = std::mem::replace(&mut self.sections, cut);
         let mut former = former.into_iter().peekable();
         let is_behind = view.own.is_some_and(|own| view.is_behind(own));
@@ -409,7 +369,8 @@ impl AntiEntropy {
         &mut self,
         now: Now,
         versions: &impl Versions,
-        (from, reply): (NodeId, Reply),
+        from: NodeId,
+        reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
         let (collected, doubted, passed_over) =
@@ -527,7 +488,7 @@ impl AntiEntropy {
                 ended => {
                     let (at, peer, begun_at) = (*at, pass.peer, pass.begun_at);
                     self.pass = None;
-                    self.end((begun_at, now.at), (at, peer), ended);
+                    self.end(begun_at, now.at, at, peer, ended);
                 }
             }
         }
@@ -624,10 +585,13 @@ impl AntiEntropy {
             .expect("the compared peer is in its section");
         let Some(member) = view.topology.by_node(node) else { return };
         let pass = Pass::new(
-            (node, member.shard_count),
-            (stretch, since),
+            node,
+            member.shard_count,
+            stretch,
+            since,
             peer.newer_than,
-            (now, self.config.request_timeout * 2),
+            now,
+            self.config.request_timeout * 2,
         );
         self.pass = Some((at, pass));
     }
@@ -635,8 +599,10 @@ impl AntiEntropy {
     /// Ends a comparison and schedules the next one.
     fn end(
         &mut self,
-        (begun_at, now): (Instant, Instant),
-        (at, node): (usize, NodeId),
+        begun_at: Instant,
+        now: Instant,
+        at: usize,
+        node: NodeId,
         ended: PassProgress,
     ) {
         let Some(view) = self.view.clone() else { return };

@@ -72,10 +72,13 @@ pub(super) struct Pass {
 
 impl Pass {
     pub(super) fn new(
-        (peer, shard_count): (NodeId, u16),
-        (whole, since): (Stretch, u64),
+        peer: NodeId,
+        shard_count: u16,
+        whole: Stretch,
+        since: u64,
         newer_than: Timestamp,
-        (now, patience): (Instant, Duration),
+        now: Instant,
+        patience: Duration,
     ) -> Self {
         Self {
             peer,
@@ -145,7 +148,7 @@ impl Pass {
                 }
             }
         };
-        let next = versions.walk_versions(stretch.span(), DIGEST_KEY_COUNT, &mut note);
+        let next = versions.walk_versions(stretch, DIGEST_KEY_COUNT, &mut note);
         if let Some(next) = next.filter(|next| stretch.contains(*next)) {
             split(&mut stretch, Token(next.0 - 1));
         }
@@ -242,7 +245,7 @@ fn parts(
     let mut from = Some(stretch.first);
     while let Some(first) = from.filter(|first| stretch.contains(*first)) {
         from = versions.walk_versions(
-            (first, stretch.last),
+            Stretch { first, last: stretch.last },
             DIGEST_KEY_COUNT,
             &mut |token, version| {
                 if version.timestamp > newer_than {
@@ -265,13 +268,12 @@ pub fn compare(
     let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
     // The asker's digest has at most a fourth as many keys. With far more keys here, smaller ranges
     // are compared.
-    let next =
-        versions.walk_versions(stretch.span(), 4 * DIGEST_KEY_COUNT, &mut |token, version| {
-            if version.timestamp > newer_than {
-                own.add(token, version);
-                parts[stretch.part_of(token)].add(token, version);
-            }
-        });
+    let next = versions.walk_versions(stretch, 4 * DIGEST_KEY_COUNT, &mut |token, version| {
+        if version.timestamp > newer_than {
+            own.add(token, version);
+            parts[stretch.part_of(token)].add(token, version);
+        }
+    });
     if next.is_some_and(|next| stretch.contains(next)) {
         ComparisonAnswer::TooMany
     } else if own == theirs {

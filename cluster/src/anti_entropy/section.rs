@@ -144,7 +144,8 @@ impl Section {
 pub(super) fn sections(
     view: &View,
     shards: &[ShardRange],
-    (quorums, slots_max): (Quorums, u16),
+    quorums: Quorums,
+    slots_max: u16,
     due_at: Instant,
 ) -> Vec<Section> {
     let Some(own) = view.own else { return Vec::new() };
@@ -228,7 +229,7 @@ mod tests {
         for (count, replica_count) in [(1, 3), (3, 3), (5, 3), (6, 2), (4, 1)] {
             let view = view(count, replica_count, 1);
             let shards: Vec<ShardRange> = (0..3).map(|shard| ShardRange::new(shard, 3)).collect();
-            let sections = sections(&view, &shards, (Quorums::default(), 256), Instant::ZERO);
+            let sections = sections(&view, &shards, Quorums::default(), 256, Instant::ZERO);
             let mut slot_count = 0;
             for section in &sections {
                 let Stretch { first, last } = section.stretch;
@@ -253,8 +254,7 @@ mod tests {
         let of_five = |merged: &[Merged]| {
             let shards = [ShardRange::WHOLE];
             let mut section =
-                sections(&view(5, 5, 1), &shards, (Quorums::default(), 256), Instant::ZERO)
-                    .remove(0);
+                sections(&view(5, 5, 1), &shards, Quorums::default(), 256, Instant::ZERO).remove(0);
             for (peer, merged) in section.peers.iter_mut().zip(merged) {
                 peer.merged = *merged;
             }
@@ -267,12 +267,8 @@ mod tests {
         assert!(of_five(&[Whole, Whole, Whole, No]));
         assert!(!of_five(&[Whole, Whole, Behind, No]));
         assert!(of_five(&[Whole, Behind, Behind, Behind]), "there is nothing more to be had");
-        let alone = sections(
-            &view(1, 3, 1),
-            &[ShardRange::WHOLE],
-            (Quorums::default(), 256),
-            Instant::ZERO,
-        );
+        let alone =
+            sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
         assert!(alone.iter().all(|it| it.is_whole(true)), "there is nobody else");
     }
 }

@@ -27,7 +27,7 @@ struct Copies(BTreeMap<Token, Version>);
 impl Versions for Copies {
     fn walk_versions(
         &self,
-        (from, to): (Token, Token),
+        Stretch { first: from, last: to }: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -162,7 +162,7 @@ impl Cluster {
                 let is_whole = !self.behind.contains(&to.0);
                 let reply = Reply { request: ask.request, kind: ReplyKind::Compared { is_whole } };
                 let answer = mutation::access(&answer).unwrap();
-                self.own.on_reply(self.now, &self.copies[&self.number], (to, reply), Some(&answer));
+                self.own.on_reply(self.now, &self.copies[&self.number], to, reply, Some(&answer));
             }
             AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
@@ -485,8 +485,8 @@ fn caught_up_records_split_no_missing_range() {
     let own = copies(1_000);
     let stretch = Stretch { first: Token::MIN, last: Token(u64::MAX) };
     let first_question = |newer_than| {
-        let patience = (Instant::ZERO, CONFIG.request_timeout);
-        let mut pass = Pass::new((NodeId(2), 1), (stretch, 1), newer_than, patience);
+        let mut pass =
+            Pass::new(NodeId(2), 1, stretch, 1, newer_than, Instant::ZERO, CONFIG.request_timeout);
         pass.ask(Instant::ZERO, &own).own
     };
     let about_newer = first_question(version(5).timestamp);

@@ -94,7 +94,7 @@ fn asking(source: &mut Source<'_>, epoch: u64) -> Ask {
     Ask { request, epoch, kind: source.pick(&kinds) }
 }
 
-fn answering(source: &mut Source<'_>, (request, wall): (u64, WallTime)) -> Reply {
+fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
         0 => ReplyKind::Written { replaced: source.flag() },
         1 => ReplyKind::Found { is_sure: source.flag() },
@@ -200,7 +200,7 @@ fn whatever_a_replica_is_asked(source: &mut Source<'_>) {
         on_the_wire(source, &body, |message| {
             let Message::Ask(ask, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
-            let answer = replica.handle(&mut store, &mut clock, &context, ask, (token, &mutation));
+            let answer = replica.handle(&mut store, &mut clock, &context, ask, token, &mutation);
             let answered = answer.ok().and_then(|answer| answer.reply);
             assert!(answered.is_none_or(|it| it.request == ask.request));
         });
@@ -289,7 +289,7 @@ impl Rig {
         };
         let token = Slot::of(key).first();
         // A new operation may ask for a computation at once.
-        let op = self.coordinator.begin(self.now, (token, key), level, work);
+        let op = self.coordinator.begin(self.now, token, key, level, work);
         self.keys.insert(op, key);
         self.begun += 1;
     }
@@ -300,7 +300,7 @@ impl Rig {
         let (now, wall) = (self.now, self.now.wall);
         let archive = if source.flag() { archive(source, wall) } else { AlignedVec::new() };
         let mut body = Vec::new();
-        message::push_reply(answering(source, (request, wall)), &archive, &mut body);
+        message::push_reply(answering(source, request, wall), &archive, &mut body);
         let coordinator = &mut self.coordinator;
         on_the_wire(source, &body, |message| {
             if let Message::Reply(reply, record) = message {

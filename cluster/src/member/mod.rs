@@ -327,10 +327,10 @@ impl Member {
                 self.whole.clear();
                 self.agreement.on_data_loss_suspected(now.at, store);
             }
-            Input::CaughtUp { core, core_count } => self.on_caught_up(now, (core, core_count)),
+            Input::CaughtUp { core, core_count } => self.on_caught_up(now, core, core_count),
             Input::Filled(filled) => self.tell_agreement(now, agreement::Input::Filled(filled)),
             Input::Settled { core, core_count, settled } => {
-                self.on_settled(now, (core, core_count), settled);
+                self.on_settled(now, core, core_count, settled);
             }
         }
         self.drain(now);
@@ -449,7 +449,7 @@ impl Member {
         self.agreement.must_join() || self.swim.is_seeking()
     }
 
-    fn on_caught_up(&mut self, now: Now, (core, core_count): (usize, usize)) {
+    fn on_caught_up(&mut self, now: Now, core: usize, core_count: usize) {
         assert!(core < core_count);
         self.whole.insert(core);
         if self.whole.len() == core_count {
@@ -457,7 +457,7 @@ impl Member {
         }
     }
 
-    fn on_settled(&mut self, now: Now, (core, core_count): (usize, usize), settled: Settled) {
+    fn on_settled(&mut self, now: Now, core: usize, core_count: usize, settled: Settled) {
         assert!(core < core_count);
         self.settled.retain(|_, known| known.round == settled.round);
         self.settled.insert(core, settled);

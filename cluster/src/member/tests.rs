@@ -65,15 +65,17 @@ impl Net {
     /// Starts the owner of a key, which a number stands for.
     fn start_as(&mut self, key: u64, number: u16, store: u64, kept: Option<Vec<u8>>) {
         let seeds = if number == 1 { Vec::new() } else { vec![address(1)] };
-        self.start_at(address(number), (key, number), (store, kept), seeds);
+        self.start_at(address(number), key, number, store, kept, seeds);
     }
 
     /// Starts a node at an address.
     fn start_at(
         &mut self,
         address: SocketAddr,
-        (key, number): (u64, u16),
-        (store, kept): (u64, Option<Vec<u8>>),
+        key: u64,
+        number: u16,
+        store: u64,
+        kept: Option<Vec<u8>>,
         seeds: Vec<SocketAddr>,
     ) {
         let key = key_of(key);
@@ -112,7 +114,7 @@ impl Net {
         self.packets.clear();
         for ((number, kept), at) in (1..).zip(kept).zip(addresses) {
             let key = u64::from(number) + 1_000;
-            self.start_at(*at, (key, number), (1, kept), addresses.to_vec());
+            self.start_at(*at, key, number, 1, kept, addresses.to_vec());
         }
     }
 
@@ -596,7 +598,7 @@ fn members_follow_each_other_without_a_majority() {
     net.packets.clear();
     for ((number, kept), at) in (4..).zip(kept).zip(places) {
         let key = u64::from(number) + 1_000;
-        net.start_at(at, (key, number), (1, kept), vec![places[0]]);
+        net.start_at(at, key, number, 1, kept, vec![places[0]]);
     }
     net.run(Duration::from_secs(10));
     for at in places {
@@ -645,7 +647,7 @@ fn minority_keeps_trying_its_seeds() {
         for number in numbers {
             let kept = before.remove(&address(number)).unwrap().kept;
             let key = u64::from(number) + 1_000;
-            net.start_at(address(number + 10), (key, number), (1, kept), seeds.to_vec());
+            net.start_at(address(number + 10), key, number, 1, kept, seeds.to_vec());
         }
         net.run(Duration::from_secs(10));
     }

@@ -17,6 +17,14 @@ pub(super) const BATCH_COUNT: usize = 128;
 /// Pause before a peer is fed again after a failure.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// Where a slice of the sync log has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SliceEnd {
+    pub(super) next: u64,
+    pub(super) lost_count: u64,
+    pub(super) is_last: bool,
+}
+
 /// The writes that a peer has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missed {
@@ -99,7 +107,7 @@ impl CatchUp {
         &mut self,
         now: Instant,
         peer: NodeId,
-        (next, lost_count, is_last): (u64, u64, bool),
+        SliceEnd { next, lost_count, is_last }: SliceEnd,
         outstanding: usize,
     ) {
         assert!(outstanding <= BATCH_COUNT);
@@ -169,9 +177,9 @@ mod tests {
         catch_up.missed(PEER, 5);
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
         // The driver is first asked for the log, and then has read it to its end.
-        catch_up.started(now, PEER, (5, 0, false), 1);
+        catch_up.started(now, PEER, SliceEnd { next: 5, lost_count: 0, is_last: false }, 1);
         catch_up.missed(PEER, 9);
-        catch_up.started(now, PEER, (8, 0, true), 3);
+        catch_up.started(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
         for _ in 0..3 {
             catch_up.on_answer(now, PEER, true);
         }
@@ -189,8 +197,13 @@ mod tests {
     /// Reads a batch for the peer, up to entry 8, and sends `sent` entries of it.
     fn send(catch_up: &mut CatchUp, is_last: bool, sent: usize) {
         let (_, from) = catch_up.due(Instant::ZERO, |_| true).expect("it has missed something");
-        catch_up.started(Instant::ZERO, PEER, (from, 0, false), 1);
-        catch_up.started(Instant::ZERO, PEER, (8, 0, is_last), sent);
+        catch_up.started(
+            Instant::ZERO,
+            PEER,
+            SliceEnd { next: from, lost_count: 0, is_last: false },
+            1,
+        );
+        catch_up.started(Instant::ZERO, PEER, SliceEnd { next: 8, lost_count: 0, is_last }, sent);
     }
 
     #[test]
@@ -264,7 +277,12 @@ mod tests {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
             catch_up.missed(peer, 5);
-            catch_up.started(Instant::ZERO, peer, (9, lost_count, false), 0);
+            catch_up.started(
+                Instant::ZERO,
+                peer,
+                SliceEnd { next: 9, lost_count, is_last: false },
+                0,
+            );
         }
         assert_eq!(catch_up.lost_count(), 17);
         let lags: Vec<_> = catch_up.lags().collect();

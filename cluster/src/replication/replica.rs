@@ -208,7 +208,8 @@ impl Replica {
         clock: &mut HybridClock,
         context: &Context<'_>,
         ask: Ask,
-        (token, mutation): (Token, &Mutation<'_>),
+        token: Token,
+        mutation: &Mutation<'_>,
     ) -> Result<Answer, Busy> {
         let Ask { request, kind, .. } = ask;
         if kind == AskKind::Clock {
@@ -240,10 +241,10 @@ impl Replica {
             AskKind::Write => {
                 let is_possible =
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
-                self.write(records, request, (token, mutation), is_possible)
+                self.write(records, request, token, mutation, is_possible)
             }
             AskKind::Repair | AskKind::Merge => self.repair(records, request, token, mutation),
-            AskKind::Accept => self.accept(records, request, (token, fence), mutation),
+            AskKind::Accept => self.accept(records, request, token, fence, mutation),
             AskKind::Prepare => self.prepare(records, request, token, mutation.key, version),
             // Requests about ranges go to the owner of the store: see `comparable`. Marks go to its driver.
             AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::ReadWatermark => {
@@ -277,7 +278,8 @@ impl Replica {
         &mut self,
         records: &mut impl Records,
         request: u64,
-        (token, mutation): (Token, &Mutation<'_>),
+        token: Token,
+        mutation: &Mutation<'_>,
         is_possible: impl Fn(Version) -> bool,
     ) -> Result<Answer, Unready> {
         // A write that a removal of everything covers is not acknowledged: the coordinator retries
@@ -328,7 +330,8 @@ impl Replica {
         &mut self,
         records: &mut impl Records,
         request: u64,
-        (token, fence): (Token, Version),
+        token: Token,
+        fence: Version,
         mutation: &Mutation<'_>,
     ) -> Result<Answer, Unready> {
         let ballot = mutation.version;

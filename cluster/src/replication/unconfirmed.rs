@@ -34,7 +34,8 @@ impl Unconfirmed {
         &mut self,
         peer: NodeId,
         request: RequestId,
-        (sequence, until): (u64, Instant),
+        sequence: u64,
+        until: Instant,
     ) -> Option<u64> {
         let copies = self.peers.entry(peer).or_default();
         let before = copies.insert(request, Copy { sequence, until });
@@ -97,7 +98,7 @@ mod tests {
     fn timeout_or_lost_peer_means_missed() {
         let mut unconfirmed = Unconfirmed::default();
         for request in 1..=3 {
-            assert_eq!(unconfirmed.expect(PEER, request, (10 + request, at(request))), None);
+            assert_eq!(unconfirmed.expect(PEER, request, 10 + request, at(request)), None);
         }
         assert_eq!(unconfirmed.due_at(), Some(at(1)));
         assert_eq!(unconfirmed.take(PEER, 1), Some(11));
@@ -114,9 +115,9 @@ mod tests {
     fn overflow_marks_the_oldest_as_missed() {
         let mut unconfirmed = Unconfirmed::default();
         for request in 0..COUNT_MAX as u64 {
-            assert_eq!(unconfirmed.expect(PEER, request, (request, at(1))), None);
+            assert_eq!(unconfirmed.expect(PEER, request, request, at(1)), None);
         }
-        assert_eq!(unconfirmed.expect(PEER, 1 << 40, (1 << 40, at(1))), Some(0));
+        assert_eq!(unconfirmed.expect(PEER, 1 << 40, 1 << 40, at(1)), Some(0));
         assert_eq!(unconfirmed.count(), COUNT_MAX);
     }
 
@@ -125,7 +126,7 @@ mod tests {
     fn earliest_deadline_and_first_lost_write_count() {
         let mut unconfirmed = Unconfirmed::default();
         for (peer, request, sequence, ms) in [(3, 1, 31, 5), (2, 2, 30, 7), (3, 3, 29, 9)] {
-            assert_eq!(unconfirmed.expect(NodeId(peer), request, (sequence, at(ms))), None);
+            assert_eq!(unconfirmed.expect(NodeId(peer), request, sequence, at(ms)), None);
         }
         assert_eq!(unconfirmed.count(), 3);
         assert_eq!(unconfirmed.due_at(), Some(at(5)));

@@ -60,7 +60,7 @@ impl ShardRange {
 
     /// The shards, of `count`, that own the tokens from `first` to `last`.
     #[must_use]
-    pub fn owners((first, last): (Token, Token), count: u16) -> RangeInclusive<u16> {
+    pub fn owners(first: Token, last: Token, count: u16) -> RangeInclusive<u16> {
         assert!(first <= last);
         Self::owner(first, count).0..=Self::owner(last, count).0
     }
@@ -163,7 +163,7 @@ mod tests {
             index: u16, count in COUNTS, other in COUNTS,
         ) {
             let range = ShardRange::new(index % count, count);
-            let owners = ShardRange::owners((range.first(), range.last()), other);
+            let owners = ShardRange::owners(range.first(), range.last(), other);
             for slot in range.slots() {
                 prop_assert!(owners.contains(&ShardRange::owner(slot.first(), other).0));
             }

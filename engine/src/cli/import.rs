@@ -224,7 +224,7 @@ fn import(file: &str, to: &str, database: u64) -> Result<Imported, String> {
         match item {
             Item::Command(words) if selected.follow(&words) => Ok(()),
             _ if count <= flushed => Ok(()),
-            Item::Key(entry) => import_key(&mut target, &mut imported, entry, (database, now)),
+            Item::Key(entry) => import_key(&mut target, &mut imported, entry, database, now),
             Item::Command(_) if selected.0 != database => {
                 imported.leave_out(format!("commands in database {}", selected.0));
                 Ok(())
@@ -259,7 +259,8 @@ fn import_key(
     target: &mut Target,
     imported: &mut Imported,
     entry: Entry,
-    (database, now): (u64, u128),
+    database: u64,
+    now: u128,
 ) -> Result<(), String> {
     let Entry { database: its, key, value, expires_at } = entry;
     match value {

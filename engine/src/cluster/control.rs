@@ -318,8 +318,8 @@ impl Control {
         let moving = topology.moving_count();
         let before = self.moving_since.filter(|(_, count)| moving <= *count);
         match (self.moving_since, before, moving) {
-            (Some(moved), _, 0) => self.tell_move(context, moved, false),
-            (None, _, 1..) => self.tell_move(context, (context.now.at, moving), true),
+            (Some((since, count)), _, 0) => self.tell_move(context, since, count, false),
+            (None, _, 1..) => self.tell_move(context, context.now.at, moving, true),
             _ => {}
         }
         self.moving_since = (moving > 0).then_some(before.unwrap_or((context.now.at, moving)));
@@ -327,12 +327,7 @@ impl Control {
     }
 
     /// Tells that slots begin to move, or have moved, and then how much this node has fetched meanwhile.
-    fn tell_move(
-        &self,
-        context: &ControlContext<'_>,
-        (since, count): (Instant, u16),
-        is_begun: bool,
-    ) {
+    fn tell_move(&self, context: &ControlContext<'_>, since: Instant, count: u16, is_begun: bool) {
         let took = context.now.at.saturating_since(since);
         let (handle, before) = (Handle::of_command(context.node), Arc::clone(&self.fetched_before));
         context.tasks.spawn_quietly(Urgency::Background, async move {
@@ -464,7 +459,7 @@ impl Runtime {
     }
 
     /// Called when a core has compared all its copies in a round of the collection.
-    pub(super) fn on_settled(&mut self, (core, core_count): (usize, usize), settled: Settled) {
+    pub(super) fn on_settled(&mut self, core: usize, core_count: usize, settled: Settled) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::Settled { core, core_count, settled });
         });

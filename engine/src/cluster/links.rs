@@ -159,10 +159,10 @@ impl Links {
         }
         // Dialled before there is anything to send, so that it is known which peers cannot be
         // reached.
-        let Some(own) = own else { return };
+        let Some((first, last)) = own else { return };
         let own_address = self.hello.address;
         for member in members.iter().filter(|it| it.address != own_address) {
-            for shard in ShardRange::owners(own, member.shard_count) {
+            for shard in ShardRange::owners(first, last, member.shard_count) {
                 self.dial(Target { node: Some(member.node()), address: member.address, shard });
             }
         }

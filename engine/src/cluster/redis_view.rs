@@ -227,7 +227,7 @@ impl RedisClusterView {
             next = to.next();
             let replicas = leaders.placement.replicas(from);
             let (first, last) = (from.slot().number(), to.slot().number());
-            self.count(last - first + 1, leaders.placement.set(from), (leaders, indexes), quorums);
+            self.count(last - first + 1, leaders.placement.set(from), leaders, indexes, quorums);
             let Some(leader) = leaders.of(from) else { continue };
             let Some(&master) = indexes.get(&leader) else { continue };
             let others = replicas.iter().filter(|node| **node != leader);
@@ -249,7 +249,8 @@ impl RedisClusterView {
         &mut self,
         slot_count: u16,
         set: &ReplicaSet,
-        (leaders, indexes): (&Leaders, &BTreeMap<NodeId, usize>),
+        leaders: &Leaders,
+        indexes: &BTreeMap<NodeId, usize>,
         quorums: Quorums,
     ) {
         let is_suspected = |node: NodeId| {

@@ -73,8 +73,7 @@ impl Runtime {
             }
             ReplicationOutput::Settled(settled) => {
                 let (core, core_count) = (self.state.id, self.state.node.ports.len());
-                let told =
-                    move |control: &mut Self| control.on_settled((core, core_count), settled);
+                let told = move |control: &mut Self| control.on_settled(core, core_count, settled);
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, told);
             }

@@ -77,11 +77,14 @@ impl ClusterNode {
     ///
     /// [`OpenError`], which names the option at fault.
     pub(crate) fn open(
-        (config, transports): (&Config, &Registry),
+        config: &Config,
+        transports: &Registry,
         directory: &Directory,
-        shard_count: u16,
-        (listen_address, started): (Option<SocketAddr>, WallTime),
+
+        listen_address: Option<SocketAddr>,
+        started: WallTime,
     ) -> Result<Option<Self>, OpenError> {
+        let shard_count = directory.shard_count();
         let options = &config.cluster;
         let (path, token_secret) = (directory.path(), directory.token_key().secret());
         let Some(bind) = options.address else {

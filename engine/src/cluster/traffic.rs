@@ -198,7 +198,7 @@ impl Runtime {
                 let remote = WallTime::from_millis(frame.wall_ms);
                 let read = self.tell_machine(now, |replication, shards| {
                     replication.on_heard(now, node, remote);
-                    replication.on_messages(now, shards, (node, id), frame.body)
+                    replication.on_messages(now, shards, node, id, frame.body)
                 });
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
             }

@@ -120,7 +120,8 @@ impl Threads {
     /// [`OpenError`]; nothing is left running.
     pub(crate) fn start(
         mut config: Config,
-        (registry, transports): (Registry, Transports),
+        registry: Registry,
+        transports: Transports,
         services: Vec<Service>,
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
@@ -136,8 +137,8 @@ impl Threads {
         let shard_count = data.as_ref().map_or(shard_count, |data| data.shard_count());
         check_descriptors(core_count)?;
         let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
-        let secure = tls_listener.as_ref().map(|tls_listener| tls_listener.address).zip(secure);
-        let (client_listeners, listeners) = Listeners::open(&config, secure)?;
+        let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
+        let (client_listeners, Listeners { sockets, files }) = Listeners::open(&config, secure)?;
         let (ports, mailboxes) = ports(core_count)?;
         // The address that other nodes send clients to: rather one without TLS.
         let served = client_listeners.iter().find_map(|it| it.address.tcp());
@@ -145,8 +146,7 @@ impl Threads {
         let cluster = match &data {
             None => check_alone(&config).map(|()| None)?,
             Some(data) => {
-                let (options, directory) = ((&config, &transports), data.directory());
-                ClusterNode::open(options, directory, shard_count, (served, started_wall))?
+                ClusterNode::open(&config, &transports, data.directory(), served, started_wall)?
             }
         };
         let users = config.users()?;
@@ -183,9 +183,8 @@ impl Threads {
             config,
         });
         let hosted = is_host.then_some(core_count - 1);
-        let Listeners { sockets, files } = listeners;
         let mut threads = Self { node, threads: Vec::new(), hosted, data, _socket_files: files };
-        let hosted = threads.start_cores(mailboxes, &sockets, (registry, services))?;
+        let hosted = threads.start_cores(mailboxes, &sockets, registry, services)?;
         threads.node.note_startup();
         Ok((threads, hosted))
     }
@@ -194,7 +193,8 @@ impl Threads {
         &mut self,
         mailboxes: Vec<Mailbox>,
         listeners: &[OwnedFd],
-        (registry, services): (Registry, Vec<Service>),
+        registry: Registry,
+        services: Vec<Service>,
     ) -> Result<Option<Hosted>, OpenError> {
         let (registry, services): (_, Arc<[Service]>) = (Arc::new(registry), services.into());
         let (started, starts) = crossbeam_channel::unbounded();
@@ -364,7 +364,7 @@ impl Seat {
                 let run = async move {
                     start_heartbeat();
                     let queue = core.state.tasks.queues().of(Urgency::Client);
-                    let core = seat_core(core, (mailbox, host), node, services, started);
+                    let core = seat_core(core, mailbox, host, node, services, started);
                     glommio::spawn_local_into(core, queue).expect("the queue was just made").await
                 };
                 Some((executor, run))
@@ -393,7 +393,8 @@ fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
 /// Runs a core to its end, and reports how it ended.
 async fn seat_core(
     mut core: Runtime,
-    (mailbox, host): (Mailbox, Option<Rc<Host>>),
+    mailbox: Mailbox,
+    host: Option<Rc<Host>>,
     node: Arc<Node>,
     services: Arc<[Service]>,
     started: Sender<Result<(), OpenError>>,

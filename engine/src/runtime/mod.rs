@@ -71,6 +71,13 @@ use crate::server::Server;
 use crate::server::feed::Feed;
 use crate::server::session::{Client, ParsedRequests};
 
+/// The sizes of a request and its reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizes {
+    pub(crate) request_bytes: usize,
+    pub(crate) reply_bytes: usize,
+}
+
 /// A time in which clients wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Paused {
@@ -119,6 +126,10 @@ pub(crate) struct CoreState {
     pub(crate) batch: ParsedRequests,
 }
 
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
 impl CoreState {
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
@@ -139,16 +150,16 @@ impl CoreState {
 
     /// Logs a request that was slow or large, with these arguments.
     #[cold]
-    fn remember(&mut self, (kind, amount): (LogKind, u64), arguments: &[&[u8]], client: &Client) {
+    fn remember(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
         let len = self.settings.slowlog_len;
-        self.slowlog.note((kind, amount), len, wall_time(), arguments, client);
+        self.slowlog.note(kind, amount, len, wall_time(), arguments, client);
     }
 
     /// Logs a request if it took too long.
     pub(crate) fn note_time(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold) {
-            self.remember(slow(took), &shown_words(arguments), client);
+            self.remember(LogKind::Slow, micros(took), &shown_words(arguments), client);
         }
     }
 
@@ -156,17 +167,20 @@ impl CoreState {
     #[inline]
     pub(crate) fn note_sizes(
         &mut self,
-        (request_bytes, reply_bytes): (usize, usize),
+        Sizes { request_bytes, reply_bytes }: Sizes,
         arguments: &[&[u8]],
         client: &Client,
     ) {
         if self.settings.large_request.is_some_and(|limit| request_bytes > limit) {
-            let what = (LogKind::LargeRequest, request_bytes as u64);
-            self.remember(what, &shown_words(arguments), client);
+            self.remember(
+                LogKind::LargeRequest,
+                request_bytes as u64,
+                &shown_words(arguments),
+                client,
+            );
         }
         if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
-            let what = (LogKind::LargeReply, reply_bytes as u64);
-            self.remember(what, &shown_words(arguments), client);
+            self.remember(LogKind::LargeReply, reply_bytes as u64, &shown_words(arguments), client);
         }
     }
 
@@ -186,7 +200,7 @@ impl CoreState {
     }
 
     /// Called when a reply that has come later is complete.
-    pub(crate) fn complete(&mut self, (begun, reply_bytes): (Begun, usize), client: &Client) {
+    pub(crate) fn complete(&mut self, begun: Begun, reply_bytes: usize, client: &Client) {
         let Some(command) = begun.command else { return };
         if self.hot_keys.is_large(reply_bytes)
             && let Some(key) = begun.whole_key().filter(|_| command.keys.first > 0)
@@ -203,10 +217,10 @@ impl CoreState {
             arguments.extend((!key.is_empty()).then_some(&key[..]));
             if is_slow {
                 self.slow_at = Some(self.now);
-                self.remember(slow(took), &arguments, client);
+                self.remember(LogKind::Slow, micros(took), &arguments, client);
             }
             if is_large {
-                self.remember((LogKind::LargeReply, reply_bytes as u64), &arguments, client);
+                self.remember(LogKind::LargeReply, reply_bytes as u64, &arguments, client);
             }
         }
     }
@@ -309,9 +323,4 @@ impl Runtime {
             shard.reset_stats();
         }
     }
-}
-
-/// An entry of the slow log for this time.
-fn slow(took: Duration) -> (LogKind, u64) {
-    (LogKind::Slow, u64::try_from(took.as_micros()).unwrap_or(u64::MAX))
 }

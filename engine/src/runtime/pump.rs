@@ -24,6 +24,7 @@ use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
 use crate::config::Idle;
+use crate::server::accept::ClientSocket;
 use crate::spin::{self, AdaptiveSpin};
 
 /// Interval at which timers are checked.
@@ -408,7 +409,7 @@ impl Pump<'_> {
             }
             Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
             Message::Adopt(socket, is_secure, address) => {
-                server.adopt(state, (socket, is_secure), address);
+                server.adopt(state, ClientSocket { socket, is_secure }, address);
             }
             Message::AdoptPeer(socket, address, target) => {
                 self.runtime.adopt_peer(socket, address, target);

@@ -62,7 +62,8 @@ struct Log {
 impl Slowlog {
     pub(crate) fn note(
         &mut self,
-        (kind, amount): (LogKind, u64),
+        kind: LogKind,
+        amount: u64,
         entry_count_max: usize,
         at: WallTime,
         arguments: &[&[u8]],
@@ -116,7 +117,7 @@ mod tests {
         let long = vec![b'x'; 10_000];
         let arguments: Vec<&[u8]> = vec![&long; 100];
         let client = (String::new(), Vec::new());
-        log.note((LogKind::Slow, 1), 2, WallTime::EPOCH, &arguments, client);
+        log.note(LogKind::Slow, 1, 2, WallTime::EPOCH, &arguments, client);
         let entry = log.entries(LogKind::Slow).next().unwrap();
         assert_eq!(entry.arguments.len(), ARGUMENT_COUNT_MAX);
         assert!(entry.arguments.iter().all(|argument| argument.len() < 200));
@@ -128,7 +129,7 @@ mod tests {
         let mut log = Slowlog::default();
         for _ in 0..3 {
             let client = (String::new(), Vec::new());
-            log.note((LogKind::LargeReply, 1), 2, WallTime::EPOCH, &[b"GET"], client);
+            log.note(LogKind::LargeReply, 1, 2, WallTime::EPOCH, &[b"GET"], client);
         }
         let ids = |kind| log.entries(kind).map(|entry| entry.id).collect::<Vec<_>>();
         assert_eq!((ids(LogKind::LargeReply), ids(LogKind::Slow)), (vec![2, 1], Vec::new()));

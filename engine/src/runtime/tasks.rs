@@ -171,7 +171,8 @@ impl Tasks {
     pub(crate) fn spawn(
         self: &Rc<Self>,
         reply_slot: ReplySlot,
-        (urgency, name): (Urgency, &'static str),
+        urgency: Urgency,
+        name: &'static str,
         command: impl Future<Output = Pieces> + 'static,
     ) {
         self.begin();

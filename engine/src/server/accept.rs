@@ -20,14 +20,16 @@ const PROTECTED: &[u8] =
     b"-DENIED this node has no password, and so serves clients of its own machine only: set one \
     (--password, GRIDKV_PASSWORD), or say --protected-mode no\r\n";
 
+/// An accepted connection, and whether it begins with TLS.
+pub(crate) struct ClientSocket {
+    pub(crate) socket: OwnedFd,
+    pub(crate) is_secure: bool,
+}
+
 impl Server {
     /// Lets a client in, or tells it the reason why not. A client that uses TLS could not read the
     /// text.
-    pub(super) fn on_accepted(
-        &mut self,
-        state: &mut CoreState,
-        (socket, listener): (OwnedFd, usize),
-    ) {
+    pub(super) fn on_accepted(&mut self, state: &mut CoreState, socket: OwnedFd, listener: usize) {
         let listener = &state.node.client_listeners[listener];
         let is_secure = listener.is_secure;
         let say = |text: &[u8]| {
@@ -52,7 +54,7 @@ impl Server {
         }
         ports[core].add_client();
         if core == state.id {
-            return self.adopt(state, (socket, is_secure), address);
+            return self.adopt(state, ClientSocket { socket, is_secure }, address);
         }
         if ports[core].try_post(Message::Adopt(socket, is_secure, address)).is_err() {
             // Its mailbox is full or its core has stopped: the client may try again.
@@ -64,7 +66,7 @@ impl Server {
     pub(crate) fn adopt(
         &mut self,
         state: &CoreState,
-        (socket, is_secure): (OwnedFd, bool),
+        ClientSocket { socket, is_secure }: ClientSocket,
         address: ClientAddress,
     ) {
         let local_address = match &address {
@@ -109,7 +111,7 @@ impl Server {
         assert!(self.sessions[id.slot()].is_none());
         let tls_listener = state.node.tls_listener.as_ref().filter(|_| is_secure);
         let seal = tls_listener.map(|tls_listener| tls_listener.seal(state.now));
-        self.put(Box::new(Session::new(client, id, (seal, state.now))));
+        self.put(Box::new(Session::new(client, id, seal, state.now)));
         self.session_count += 1;
     }
 

@@ -119,7 +119,9 @@ impl Feed {
     /// Subscribes a client to changes from now on.
     pub(crate) fn subscribe(
         state: &mut CoreState,
-        (client, connection, user): (u64, ConnectionId, &User),
+        client: u64,
+        connection: ConnectionId,
+        user: &User,
         name: &[u8],
         is_pattern: bool,
     ) -> Result<(), Failure> {

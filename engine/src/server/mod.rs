@@ -11,7 +11,7 @@
 //!   that have left many replies unread for longest are disconnected: so none of them holds up another for long.
 //! - The buffer of a receive goes back to the ring before the next turn.
 
-mod accept;
+pub(crate) mod accept;
 pub(crate) mod commands;
 pub(crate) mod feed;
 pub(crate) mod secure;
@@ -149,8 +149,8 @@ impl Server {
             }
         }
         for _ in 0..ACCEPT_COUNT_TURN {
-            let Some(accepted) = self.accepted.pop_front() else { break };
-            self.on_accepted(state, accepted);
+            let Some((socket, listener)) = self.accepted.pop_front() else { break };
+            self.on_accepted(state, socket, listener);
         }
         self.begin_one(state) || has_served
     }
@@ -227,11 +227,11 @@ impl Server {
             feed(state, &mut session, &plain)
         };
         self.ring.recycle(received);
-        self.end_intake(session, (before, pause));
+        self.end_intake(session, before, pause);
     }
 
     /// Counts the remaining input of a session after new input, and puts the session back.
-    fn end_intake(&mut self, mut session: Box<Session>, (before, pause): (usize, Pause)) {
+    fn end_intake(&mut self, mut session: Box<Session>, before: usize, pause: Pause) {
         self.input_bytes = self.input_bytes - before + session.input.len();
         self.note_beginning(&mut session);
         let (id, has_hung_up) = (session.connection, session.has_hung_up());
@@ -420,9 +420,8 @@ impl Server {
     ) {
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
-        let complete = session.deliver_pieces(reply_slot.sequence, pieces);
-        let reply_bytes = complete.1;
-        state.complete(complete, &session.client);
+        let (begun, reply_bytes) = session.deliver_pieces(reply_slot.sequence, pieces);
+        state.complete(begun, reply_bytes, &session.client);
         self.put_bounded(state, session, reply_bytes);
     }
 
@@ -456,8 +455,8 @@ impl Server {
             state.counters.errors.count_reply(bytes);
         }
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
-        if let Some(complete) = session.deliver(reply_slot.sequence, part, bytes) {
-            state.complete(complete, &session.client);
+        if let Some((begun, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
+            state.complete(begun, reply_bytes, &session.client);
         }
         self.put_bounded(state, session, bytes.len());
     }

@@ -122,7 +122,7 @@ impl Server {
             self.ring.resume(id);
         }
         let pause = super::feed(state, &mut session, &plain);
-        self.end_intake(session, (sealed.len(), pause));
+        self.end_intake(session, sealed.len(), pause);
         true
     }
 

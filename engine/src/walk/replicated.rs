@@ -49,7 +49,7 @@ pub(crate) async fn step(
     });
     let copies = copies.await?;
     let next = copies.stopped.as_ref().map(|(token, _)| *token).or_else(|| to.next());
-    check_walked(handle, &cluster_state.placement, (from, next), &copies.walked)?;
+    check_walked(handle, &cluster_state.placement, from, next, &copies.walked)?;
     Ok((copies.live(handle, &cluster_state.placement, leaders).await?, next))
 }
 
@@ -81,7 +81,7 @@ pub(super) async fn step_range(
         return Ok(None);
     }
     if copies.walked.len() < cluster_state.topology.members.len() {
-        check_walked(handle, &cluster_state.placement, (Token::MIN, None), &copies.walked)?;
+        check_walked(handle, &cluster_state.placement, Token::MIN, None, &copies.walked)?;
     }
     let next = copies.stopped.as_ref().map(|(_, key)| key.clone());
     Ok(Some((copies.live(handle, &cluster_state.placement, None).await?, next)))
@@ -161,7 +161,8 @@ impl Copies {
 fn check_walked(
     handle: &Handle,
     placement: &Placement,
-    (from, end): (Token, Option<Token>),
+    from: Token,
+    end: Option<Token>,
     walked: &[NodeId],
 ) -> Result<(), Error> {
     let quorums = handle.node().config.cluster.quorums();

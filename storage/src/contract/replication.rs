@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, NodeId, Token, Version, WallTime};
 
 use super::{
@@ -97,9 +98,13 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
     walk_all(&mut *store, 64, &mut |it| accepted.push((token_of(it.key), it.version)));
     let (mut versions, mut from) = (Vec::new(), Some(Token::MIN));
     while let Some(token) = from {
-        from = store.walk_versions((token, Token::MAX), 100, &mut |token, version| {
-            versions.push((token, version));
-        });
+        from = store.walk_versions(
+            Stretch { first: token, last: Token::MAX },
+            100,
+            &mut |token, version| {
+                versions.push((token, version));
+            },
+        );
         assert!(from.is_none_or(|next| next > token), "a walk makes progress");
     }
     assert_eq!(versions.len() as u64, KEY_COUNT);
@@ -109,7 +114,7 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
     let (mut some, mut from) = (Vec::new(), Some(first));
     while let Some(token) = from {
         let note = &mut |token, version| some.push((token, version));
-        from = store.walk_versions((token, last), 64, note);
+        from = store.walk_versions(Stretch { first: token, last }, 64, note);
         assert!(from.is_none_or(|next| next > token && next <= last));
     }
     assert_eq!(some, versions[100..=700]);

@@ -28,7 +28,7 @@ use std::rc::Rc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use self::creation::{Creation, CreationProgress};
+use self::creation::{Creation, CreationProgress, NewFile};
 use super::port::{Ended, Inbox, IoPort, Work};
 use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_no_room};
 
@@ -196,7 +196,7 @@ impl DirectDisk {
             self.leaving.push(old.descriptor);
         }
         let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
-        let asked = (file, bytes, is_written);
+        let asked = NewFile { file, bytes, is_written };
         let creation = Creation::new(asked, directory, name, self.is_direct, self.method);
         let work = creation.clear();
         self.begin(id, UnderWay::Create(Box::new(creation)), work);

@@ -7,6 +7,7 @@
 //! its file goes, a header has the promise. A snapshot contains only files with records, so the
 //! promise is appended once more before those are closed.
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, Token, Version};
 
 use super::format::{self, Kind, record_bytes};
@@ -94,10 +95,10 @@ impl<D: Disk> FileStorage<D> {
         let mut next = next.and_then(|position| self.range.token_at(position));
         if let Some(missing) = visits.iter().position(|it| self.mutation_of(it).is_none()) {
             let position = |it: &Visit| it.ident.position;
-            let cut = self.cut_before((Content::Records, from), (&visits, missing), position);
+            let cut = self.cut_before(Content::Records, from, &visits, missing, position);
             let Some((count, token)) = cut else {
                 let (ahead, end) = self.next_visits(from, AHEAD.count, AHEAD, wants);
-                return Step::Loading(self.fetch_records((from, end), &ahead));
+                return Step::Loading(self.fetch_records(from, end, &ahead));
             };
             visits.truncate(count);
             next = Some(token);
@@ -109,7 +110,7 @@ impl<D: Disk> FileStorage<D> {
     /// Visits tokens and versions from the index, in token order.
     pub(super) fn walk_index(
         &self,
-        (from, to): (Token, Token),
+        Stretch { first: from, last: to }: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -117,8 +118,9 @@ impl<D: Disk> FileStorage<D> {
         if !self.range.contains(from) && from > first {
             return None;
         }
-        let span = (self.range.position(from.max(first)), self.range.position(to.min(last)));
-        let next = self.index.walk(span, budget, &mut |ident, known| {
+        let (start, end) =
+            (self.range.position(from.max(first)), self.range.position(to.min(last)));
+        let next = self.index.walk(start, end, budget, &mut |ident, known| {
             let is_fading = known.is_tombstone && self.tombstones == Tombstones::Drop;
             let token = self.range.token_at(ident.position).filter(|token| *token <= to);
             let is_there = !is_fading && !self.damaged_places.contains(&known.place);
@@ -140,7 +142,7 @@ impl<D: Disk> FileStorage<D> {
         let mut found = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
-        let next = self.index.walk((from, to), budget, &mut |ident, known| {
+        let next = self.index.walk(from, to, budget, &mut |ident, known| {
             let token = self.range.token_at(ident.position);
             found.extend(token.filter(|token| *token <= last).map(|token| (token, ident, known)));
         });
@@ -170,7 +172,7 @@ impl<D: Disk> FileStorage<D> {
     ) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(from.max(self.range.first()));
-        let next = self.index.walk((from, u64::MAX), budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
             if known.is_tombstone && known.version <= through {
                 found.push((ident, known));
             }
@@ -210,7 +212,7 @@ impl<D: Disk> FileStorage<D> {
         let mut visits: Vec<Visit> = Vec::new();
         let mut bytes = 0;
         let mut cut_at = None;
-        let next = self.index.walk((from, u64::MAX), budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
             let token = self.range.token_at(ident.position);
             if !token.is_some_and(|token| wants(token, known.version)) {
                 return;

@@ -54,7 +54,7 @@ impl<D: Disk> FileStorage<D> {
             // The segment is damaged, and a read of the damaged part reports it.
             return Ok(());
         }
-        match self.blank(file, (data_end, file_bytes)) {
+        match self.blank(file, data_end, file_bytes) {
             Err(OpenFailure::Begin(error)) if is_no_room(&error) => {
                 self.log.lack_room(&error);
                 return Ok(());
@@ -72,11 +72,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Overwrites a file with zeros from one offset on.
-    fn blank(
-        &mut self,
-        file: FileId,
-        (from, file_bytes): (usize, usize),
-    ) -> Result<(), OpenFailure> {
+    fn blank(&mut self, file: FileId, from: usize, file_bytes: usize) -> Result<(), OpenFailure> {
         // The trailer is overwritten first: without it the segment counts as not sealed.
         let trailer_at = file_bytes - BLOCK_BYTES;
         self.write_zeros(file, trailer_at, BLOCK_BYTES)?;

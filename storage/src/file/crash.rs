@@ -582,7 +582,7 @@ impl Run {
 
     fn check_live_bytes(&self) {
         let mut live: BTreeMap<u32, u64> = BTreeMap::new();
-        self.store.index.walk((0, u64::MAX), usize::MAX, &mut |_, known| {
+        self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, known| {
             let bytes = record_bytes(known.payload_bytes as usize) as u64;
             *live.entry(known.place.file.0).or_default() += bytes;
         });

@@ -20,6 +20,13 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 /// Bytes first read of a record when only its key is needed.
 const KEY_READ_BYTES: usize = BLOCK_BYTES;
 
+/// A record in the buffer of a read, or only its beginning.
+struct ReadBytes {
+    bytes: Rc<Buffer>,
+    start: usize,
+    is_whole: bool,
+}
+
 /// A record in memory.
 #[derive(Clone)]
 pub(super) struct Loaded {
@@ -168,7 +175,12 @@ impl<D: Disk> FileStorage<D> {
         let len = record_bytes_max(known.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
         // The record was written in this run, and is still in memory.
-        self.take_in(ident, known.place, (Rc::new(bytes), 0, true), ticket);
+        self.take_in(
+            ident,
+            known.place,
+            ReadBytes { bytes: Rc::new(bytes), start: 0, is_whole: true },
+            ticket,
+        );
         true
     }
 
@@ -208,7 +220,12 @@ impl<D: Disk> FileStorage<D> {
             (Ok(()), Some(bytes)) => {
                 match self.judge(ident, &known, &bytes[start..], needs_value) {
                     Judgement::Good { is_whole } => {
-                        self.take_in(ident, known.place, (Rc::new(bytes), start, is_whole), ticket);
+                        self.take_in(
+                            ident,
+                            known.place,
+                            ReadBytes { bytes: Rc::new(bytes), start, is_whole },
+                            ticket,
+                        );
                         None
                     }
                     Judgement::Short => {
@@ -285,7 +302,7 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         ident: Ident,
         place: Place,
-        (bytes, start, is_whole): (Rc<Buffer>, usize, bool),
+        ReadBytes { bytes, start, is_whole }: ReadBytes,
         ticket: Ticket,
     ) {
         let segment = self.log.file(place.file).id;
@@ -334,7 +351,12 @@ impl<D: Disk> FileStorage<D> {
             self.reads.pending.remove(&ticket);
             return Err(error);
         }
-        self.take_in(ident, known.place, (Rc::new(bytes), start, true), ticket);
+        self.take_in(
+            ident,
+            known.place,
+            ReadBytes { bytes: Rc::new(bytes), start, is_whole: true },
+            ticket,
+        );
         Ok(ticket)
     }
 

@@ -500,7 +500,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut count = 0;
         for entry in entries {
             count += 1;
-            if let Some((ident, known)) = self.judge_entry((found.file, found.id), &entry) {
+            if let Some((ident, known)) = self.judge_entry(found.file, found.id, &entry) {
                 self.gathered.add(ident, &known);
             }
         }
@@ -589,7 +589,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
     #[inline(always)]
     fn judge_entry(
         &mut self,
-        (file, id): (FileId, SegmentId),
+        file: FileId,
+        id: SegmentId,
         entry: &Entry,
     ) -> Option<(Ident, Indexed)> {
         if entry.kind == Kind::Promise {
@@ -650,13 +651,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if self.cleared > Version::ZERO {
             store.index.clear(self.cleared);
             let mut live = Vec::new();
-            store.index.walk((0, u64::MAX), usize::MAX, &mut |_, known| live.push(known));
+            store.index.walk(0, u64::MAX, usize::MAX, &mut |_, known| live.push(known));
             store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
             live.iter().for_each(|known| store.count_live(known));
         }
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
-            store.index.walk((0, u64::MAX), usize::MAX, &mut |ident, known| {
+            store.index.walk(0, u64::MAX, usize::MAX, &mut |ident, known| {
                 if known.is_tombstone {
                     tombstones.push((ident, known));
                 }

@@ -127,8 +127,8 @@ impl<D: Disk> FileStorage<D> {
             self.log.files[file.0 as usize].filter(|it| it.id == id && is_worth_reading(it));
         let Some(found) = found else { return };
         match (found.state, next) {
-            (State::Damaged, Next::Commits { .. }) => self.look_at_records((file, id), 0),
-            (_, Next::Records { from }) => self.look_at_records((file, id), from),
+            (State::Damaged, Next::Commits { .. }) => self.look_at_records(file, id, 0),
+            (_, Next::Records { from }) => self.look_at_records(file, id, from),
             (_, Next::Commits { offset, bytes }) => {
                 let left = self.log.written_end(file).saturating_sub(offset);
                 if left > 0 {
@@ -201,9 +201,9 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads the next records that the index has in a damaged file, and so finds those that are lost.
-    fn look_at_records(&mut self, (file, id): (FileId, SegmentId), from: u64) {
+    fn look_at_records(&mut self, file: FileId, id: SegmentId, from: u64) {
         let mut found = Vec::new();
-        let next = self.index.walk((from, u64::MAX), WALK_LOADS_MAX, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, WALK_LOADS_MAX, &mut |ident, known| {
             if known.place.file == file {
                 found.push(Wanted { ident, known, needs_value: true });
             }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
@@ -355,7 +356,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
 
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -408,7 +409,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let from = self.range.position(from.max(self.range.first()));
         let budget = budget.min(WALK_LOADS_MAX);
         let mut found = Vec::new();
-        let next = self.index.walk((from, u64::MAX), budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
             if self.shows_key(&known) {
                 found.push((ident, known));
             }
@@ -417,7 +418,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let missing = found.iter().position(|(ident, known)| !self.has_key(*ident, known));
         if let Some(missing) = missing {
             let position = |(ident, _): &(Ident, Indexed)| ident.position;
-            let cut = self.cut_before((Content::Keys, from), (&found, missing), position);
+            let cut = self.cut_before(Content::Keys, from, &found, missing, position);
             let Some((count, token)) = cut else {
                 return Step::Loading(self.fetch_keys(from, found[missing].0, budget));
             };

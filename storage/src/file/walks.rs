@@ -188,7 +188,8 @@ impl<D: Disk> FileStorage<D> {
     /// Has these records read: all that a walk of a replica wants from one position to another.
     pub(super) fn fetch_records(
         &mut self,
-        (from, end): (u64, Option<u64>),
+        from: u64,
+        end: Option<u64>,
         wanted: &[Visit],
     ) -> Ticket {
         let ticket = self.reads.ticket();
@@ -224,8 +225,10 @@ impl<D: Disk> FileStorage<D> {
     /// step has to have something read first.
     pub(super) fn cut_before<T>(
         &self,
-        (content, from): (Content, u64),
-        (found, missing): (&[T], usize),
+        content: Content,
+        from: u64,
+        found: &[T],
+        missing: usize,
         position: impl Fn(&T) -> u64,
     ) -> Option<(usize, Token)> {
         let read_until = self.walks.read_until(content, from)?;
@@ -258,7 +261,7 @@ impl<D: Disk> FileStorage<D> {
         let mut stretch = self.walks.stretches.remove(at);
         let from = stretch.selecting.take().expect("the stretch is being selected");
         let budget = (stretch.count_max - stretch.count()).min(COUNT_PER_TURN);
-        let next = self.index.walk((from, u64::MAX), budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
             if self.shows_key(&known) {
                 stretch.add(ident, known.place);
                 if let Some(key) = self.key_of(ident, &known) {

@@ -1,6 +1,7 @@
 //! Walks in the order of tokens: what the trees have, and over it what is newer in memory.
 
 use fjall::Slice;
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Token, WallTime};
 
 use super::loads::Name;
@@ -42,7 +43,7 @@ impl LsmStorage {
     /// The records from one token to another, in order, until about `budget` were looked at; and the next token.
     pub(super) fn scan(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
     ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (mut found, next) = self.scan_raw(span, budget)?;
@@ -53,7 +54,7 @@ impl LsmStorage {
     /// As [`LsmStorage::scan`], with records that were cleared.
     pub(super) fn scan_raw(
         &self,
-        (first, last): (Token, Token),
+        Stretch { first, last }: Stretch,
         budget: usize,
     ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (first, last) = (first.max(self.range.first()), last.min(self.range.last()));
@@ -108,7 +109,7 @@ impl LsmStorage {
         if !self.loads.has_blocks(from) {
             return Step::Loading(self.fetch_blocks(from, budget));
         }
-        match self.scan((from, Token::MAX), budget) {
+        match self.scan(Stretch { first: from, last: Token::MAX }, budget) {
             Ok(found) => Step::Done(found),
             Err(error) => {
                 let error = self.read_error(&error);

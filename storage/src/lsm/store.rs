@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::fresh::Entry as Fresh;
 use super::loads::Name;
-use super::record::{RecordMeta, StoreState, Stored, Totals};
+use super::record::{self, RecordMeta, StoreState, Stored, Totals};
 use super::scan::ScannedRecord;
 use super::threads::{Job, Want};
-use super::{Draw, LsmStorage, Pending, check_size, keep, record};
+use super::{Draw, LsmStorage, Pending, check_size, keep};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, ReadError, Record, Records, Replicable, Stats, Step, Ticket, Tombstones,
@@ -298,7 +299,7 @@ impl Replicable for LsmStorage {
 
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -308,14 +309,14 @@ impl Replicable for LsmStorage {
     }
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_or_note((first, last), budget);
+        let (found, next) = self.scan_or_note(Stretch { first, last }, budget);
         found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.known()), None));
         self.fetch_ahead(next, budget);
         next
     }
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_or_note((from, Token::MAX), budget);
+        let (found, next) = self.scan_or_note(Stretch { first: from, last: Token::MAX }, budget);
         for it in &found {
             let known = it.known();
             if !known.is_value() && known.version <= through {
@@ -555,7 +556,7 @@ impl LsmStorage {
     fn go_on_clearing(&mut self, budget: usize) {
         let Some(from) = self.clearing_from else { return };
         let cleared = self.state.cleared;
-        let scanned = self.scan_raw((from, Token::MAX), budget);
+        let scanned = self.scan_raw(Stretch { first: from, last: Token::MAX }, budget);
         let Ok((found, next)) = scanned.inspect_err(|error| self.note_damage(error)) else {
             self.clearing_from = None;
             return;
@@ -572,11 +573,7 @@ impl LsmStorage {
     }
 
     /// A step of a walk that cannot wait. After an error the store counts as damaged, since the walk was not whole.
-    fn scan_or_note(
-        &self,
-        span: (Token, Token),
-        budget: usize,
-    ) -> (Vec<ScannedRecord>, Option<Token>) {
+    fn scan_or_note(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
         self.scan(span, budget).unwrap_or_else(|error| {
             self.note_damage(&error);
             (Vec::new(), None)

@@ -1,6 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, Token, WallTime};
 use tempfile::TempDir;
 
@@ -188,7 +189,8 @@ fn foreign_bytes_are_an_error() {
     let mut store = open(&directory, Tombstones::Drop);
     assert_eq!(store.peek(token_of(b"k"), b"k", START), Lookup::Unknown);
     assert!(store.load_now(token_of(b"k"), b"k").is_err());
-    let none = store.walk_versions((Token::MIN, Token::MAX), 10, &mut |_, _| {});
+    let none =
+        store.walk_versions(Stretch { first: Token::MIN, last: Token::MAX }, 10, &mut |_, _| {});
     assert_eq!((none, store.log_stats().unwrap().damaged_count), (None, 1));
 }
 

@@ -22,7 +22,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use eviction::{Lfu, Waiters};
 use fastrand::Rng;
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::backend::{
@@ -33,7 +35,6 @@ use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
     Demolition, Locator, Place, Sweep, Table, TokenOf, is_expired, stamp_age, stamp_at,
 };
-use eviction::{Lfu, Waiters};
 
 /// Slots of a cleared table that each write frees.
 const RECLAIMED_PER_WRITE: usize = 32;
@@ -182,7 +183,7 @@ impl MemoryStorage {
     /// Visits items from a token on. Returns the next token.
     fn walk_items(
         &self,
-        (from, to): (Token, Token),
+        Stretch { first: from, last: to }: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<Token> {
@@ -190,8 +191,12 @@ impl MemoryStorage {
         if !self.range.contains(from) && from > first {
             return None;
         }
-        let span = (self.range.position(from.max(first)), self.range.position(to.min(last)));
-        let next = self.table.walk(span, budget, visit)?;
+        let next = self.table.walk(
+            self.range.position(from.max(first)),
+            self.range.position(to.min(last)),
+            budget,
+            visit,
+        )?;
         self.range.token_at(next)
     }
 
@@ -444,22 +449,27 @@ impl Replicable for MemoryStorage {
         wants: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.walk_items((from, Token::MAX), budget, &mut |token, item| {
-            let (version, value, expires_at) = (item.version(), item.value(), item.expires_at());
-            if wants(token, version) {
-                visit(&Mutation { key: item.key(), value, version, expires_at });
-            }
-        }))
+        Step::Done(self.walk_items(
+            Stretch { first: from, last: Token::MAX },
+            budget,
+            &mut |token, item| {
+                let (version, value, expires_at) =
+                    (item.version(), item.value(), item.expires_at());
+                if wants(token, version) {
+                    visit(&Mutation { key: item.key(), value, version, expires_at });
+                }
+            },
+        ))
     }
 
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
         self.walk_items(span, budget, &mut |token, item| {
-            if token <= span.1 {
+            if token <= span.last {
                 visit(token, item.version());
             }
         })
@@ -467,7 +477,7 @@ impl Replicable for MemoryStorage {
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.walk_items((first, last), budget, &mut |token, item| {
+        let next = self.walk_items(Stretch { first, last }, budget, &mut |token, item| {
             if token <= last {
                 keys.push((token, item.key().to_vec()));
             }
@@ -480,11 +490,15 @@ impl Replicable for MemoryStorage {
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.walk_items((from, Token::MAX), budget, &mut |token, item| {
-            if item.is_tombstone() && item.version() <= through {
-                keys.push((token, item.key().to_vec()));
-            }
-        });
+        let next = self.walk_items(
+            Stretch { first: from, last: Token::MAX },
+            budget,
+            &mut |token, item| {
+                if item.is_tombstone() && item.version() <= through {
+                    keys.push((token, item.key().to_vec()));
+                }
+            },
+        );
         for (token, key) in keys {
             Self::forget(self, token, &key);
         }
@@ -511,11 +525,15 @@ impl Keyspace for MemoryStorage {
         now: WallTime,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.walk_items((from, Token::MAX), budget, &mut |token, item| {
-            if is_live(item, now) {
-                visit(entry(token, item));
-            }
-        }))
+        Step::Done(self.walk_items(
+            Stretch { first: from, last: Token::MAX },
+            budget,
+            &mut |token, item| {
+                if is_live(item, now) {
+                    visit(entry(token, item));
+                }
+            },
+        ))
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {

@@ -3,7 +3,7 @@
 //! A peer also sees records that are not durable yet. It merges records that this store has
 //! accepted, acknowledged or not, as it would if this node went on.
 
-use gridkv_cluster::anti_entropy::{VERSION_COUNT_MAX, Versions, compare};
+use gridkv_cluster::anti_entropy::{Stretch, VERSION_COUNT_MAX, Versions, compare};
 use gridkv_cluster::replication::{Answer, Context, Hold, comparable};
 use gridkv_cluster::wire::comparison::{AnswerWriter, Own, Question};
 use gridkv_cluster::wire::message::{Ask, Reason, Reply, ReplyKind};
@@ -25,7 +25,7 @@ struct Accepted<'a>(&'a dyn Storage);
 impl Versions for Accepted<'_> {
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
@@ -82,7 +82,8 @@ fn gone(
     let accepted = Accepted(store);
     let is_gone = |(token, version): &&(Token, Version)| {
         let mut is_there = false;
-        accepted.walk_versions((*token, *token), 1, &mut |_, _| is_there = true);
+        accepted
+            .walk_versions(Stretch { first: *token, last: *token }, 1, &mut |_, _| is_there = true);
         *version <= collected && !is_there
     };
     if accepted.are_damaged() {

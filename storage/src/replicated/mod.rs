@@ -363,7 +363,7 @@ impl<S> Replicated<S> {
             promise_at: &mut self.promise_at,
             changes: self.changes.as_mut(),
         };
-        match self.replica.handle(&mut view, clock, context, ask, (token, mutation)) {
+        match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
             Ok(answer) => {
                 let until = self.held_until(answer.hold, token, mutation.key);
                 Ok((answer, until))

@@ -84,7 +84,8 @@ impl World {
     fn ask(
         &mut self,
         source: u32,
-        (kind, request): (AskKind, u64),
+        kind: AskKind,
+        request: u64,
         key: &[u8],
         value: Option<&[u8]>,
         number: u64,
@@ -102,11 +103,11 @@ impl World {
     }
 
     fn write(&mut self, source: u32, key: &[u8], value: &[u8], number: u64) {
-        self.ask(source, (AskKind::Write, 1), key, Some(value), number);
+        self.ask(source, AskKind::Write, 1, key, Some(value), number);
     }
 
     fn read(&mut self, source: u32, key: &[u8]) {
-        self.ask(source, (AskKind::Read, 1), key, None, 0);
+        self.ask(source, AskKind::Read, 1, key, None, 0);
     }
 
     fn take_answers(&mut self) {
@@ -189,11 +190,11 @@ fn write_is_answered_only_when_durable() {
 #[test]
 fn promise_is_told_when_its_bound_is_durable() {
     let mut world = World::new(Durability::Commit);
-    world.ask(1, (AskKind::Prepare, 1), b"key", None, 5);
+    world.ask(1, AskKind::Prepare, 1, b"key", None, 5);
     assert!(world.answers.is_empty());
     assert!(world.shard.store().promised() >= version(5));
     assert!(matches!(world.settled()[..], [(1, ReplyKind::Promised { .. }, None)]));
-    world.ask(2, (AskKind::Prepare, 1), b"other", None, 6);
+    world.ask(2, AskKind::Prepare, 1, b"other", None, 6);
     let told = &world.answers[..];
     assert!(matches!(told, [(2, ReplyKind::Promised { .. }, None)]), "it lies within the bound");
     assert_eq!(world.shard.promise_count(), 2);
@@ -298,7 +299,7 @@ fn unreadable_record_fails_one_message() {
     let key = world.key(false);
     world.read(1, &key);
     world.write(2, &key, b"new", 1_000);
-    world.ask(3, (AskKind::Repair, 0), &key, Some(b"old"), 1);
+    world.ask(3, AskKind::Repair, 0, &key, Some(b"old"), 1);
     let answers = world.settled();
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
     assert_eq!((answers[0].0, answers[0].1), (1, refused));
@@ -324,7 +325,7 @@ fn empty_store_has_neither_values_nor_tombstones() {
     let mut world = World::new(Durability::None);
     assert!(world.shard.is_empty());
     for (value, number) in [(Some(&b"value"[..]), 1), (None, 2)] {
-        world.ask(1, (AskKind::Write, 1), b"key", value, number);
+        world.ask(1, AskKind::Write, 1, b"key", value, number);
         assert!(!world.shard.is_empty());
     }
     for (through, is_empty) in [(1, false), (2, true)] {
@@ -338,7 +339,7 @@ fn new_versions_exceed_writes_promises_and_flushes() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 5);
     assert_eq!(world.shard.resume_after(), version(5));
-    world.ask(1, (AskKind::Prepare, 1), b"key", None, 7);
+    world.ask(1, AskKind::Prepare, 1, b"key", None, 7);
     let promised = world.shard.store().promised();
     assert!(promised >= version(7));
     assert_eq!(world.shard.resume_after(), promised);
@@ -357,7 +358,7 @@ fn promises_exceed_accepted_and_flushed_versions() {
         [(&b"key"[..], 5, false), (b"key", 6, true), (b"other", 3, false), (b"other", 4, true)];
     for (key, ballot, is_above) in ballots {
         world.answers.clear();
-        world.ask(1, (AskKind::Prepare, 1), key, None, ballot);
+        world.ask(1, AskKind::Prepare, 1, key, None, ballot);
         let [(1, kind, _)] = world.answers[..] else { panic!("{:?}", world.answers) };
         assert_eq!(matches!(kind, ReplyKind::Promised { .. }), is_above, "{kind:?}");
     }

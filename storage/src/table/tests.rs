@@ -88,7 +88,7 @@ fn walked(table: &Table, budget: usize) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     let mut from = Some(0);
     while let Some(position) = from {
-        from = table.walk((position, u64::MAX), budget, &mut |_, item: Item<'_>| {
+        from = table.walk(position, u64::MAX, budget, &mut |_, item: Item<'_>| {
             keys.push(item.key().to_vec());
         });
     }

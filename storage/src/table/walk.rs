@@ -19,7 +19,8 @@ impl Table {
     /// until about `budget` slots were checked. Returns the next position; `None` at the end.
     pub(crate) fn walk(
         &self,
-        (from, to): (u64, u64),
+        from: u64,
+        to: u64,
         budget: usize,
         show: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<u64> {

@@ -445,8 +445,7 @@ impl Core {
         body: &[u8],
     ) -> Result<(), DecodeError> {
         self.tell(|it, _| it.on_heard(now, from, remote));
-        let way = (from, LinkId(link));
-        let result = self.tell(|it, shards| it.on_messages(now, shards, way, body));
+        let result = self.tell(|it, shards| it.on_messages(now, shards, from, LinkId(link), body));
         self.drain();
         result.map(drop)
     }

@@ -22,7 +22,9 @@ const NONE: usize = usize::MAX;
 fn count(
     client: usize,
     endpoints: &[Endpoint],
-    (closed, is_over, total): (&AtomicUsize, &AtomicBool, &AtomicUsize),
+    closed: &AtomicUsize,
+    is_over: &AtomicBool,
+    total: &AtomicUsize,
 ) -> i64 {
     let (mut at, mut done) = (client % MEMBER_COUNT, 0);
     let connect = |at: usize| {
@@ -72,13 +74,13 @@ fn rolling_upgrade_fails_no_request() {
     let endpoints = cluster.endpoints();
     let (closed, is_over, total) =
         (AtomicUsize::new(NONE), AtomicBool::new(false), AtomicUsize::new(0));
-    let shared = (&closed, &is_over, &total);
+    let (closed, is_over, total) = (&closed, &is_over, &total);
     thread::scope(|scope| {
         let endpoints = &endpoints[..];
         // Clients also end if this test fails.
-        let _end = End(&is_over);
+        let _end = End(is_over);
         let clients: Vec<_> = (0..CLIENT_COUNT)
-            .map(|client| scope.spawn(move || count(client, endpoints, shared)))
+            .map(|client| scope.spawn(move || count(client, endpoints, closed, is_over, total)))
             .collect();
         for at in 0..MEMBER_COUNT {
             let before = total.load(Ordering::Acquire);
@@ -110,7 +112,7 @@ fn rolling_upgrade_fails_no_request() {
         clients.into_iter().for_each(|client| assert!(client.join().expect("it ends well") > 0));
     });
     let counted = cluster.members[0].connect().ask("GET all");
-    assert_eq!(counted, Value::Bulk(total.into_inner().to_string().into_bytes()));
+    assert_eq!(counted, Value::Bulk(total.load(Ordering::Relaxed).to_string().into_bytes()));
 
     let mut speaks = |at: usize| cluster.members[at].metric("gridkv_cluster_protocol_version");
     until("all speak the latest", || (0..MEMBER_COUNT).all(|at| speaks(at) == u64::from(VERSION)));

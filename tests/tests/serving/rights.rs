@@ -138,7 +138,8 @@ fn rights_of_commands_are_those_of_redis() {
 
 /// Queues a request, takes rights away, and runs it. `None` if it cannot be queued.
 fn run_queued(
-    (admin, client): (&mut Client, &mut Client),
+    admin: &mut Client,
+    client: &mut Client,
     words: &[&str],
     rules: &str,
 ) -> Option<Value> {
@@ -177,7 +178,7 @@ fn removed_command_is_refused_on_every_way() {
         let rules = format!("~* +@all -{command}");
         // Only these ways cannot be closed to test the others.
         if !["acl", "multi", "exec", "discard"].contains(&command.as_str())
-            && let Some(reply) = run_queued((&mut admin, &mut client), &words, &rules)
+            && let Some(reply) = run_queued(&mut admin, &mut client, &words, &rules)
         {
             assert!(is_denied(&reply), "queued {}: {reply:?}", line.request);
             queued_count += 1;
@@ -220,7 +221,7 @@ fn key_rights_hold_on_every_way() {
         let words = line.words();
         for (user, rules) in &USERS[..2] {
             let is_allowed = line.allowed.contains(*user);
-            let queued = run_queued((&mut admin, &mut client), &words, rules);
+            let queued = run_queued(&mut admin, &mut client, &words, rules);
             set_user(&mut admin, "it", rules);
             let mut replies = vec![client.call(&words)];
             replies.push(client.call(&[&["GRIDKV", "WITH", "one"], &words[..]].concat()));

@@ -212,7 +212,7 @@ impl Connection {
     }
 
     /// Appends the write of a read-modify-write whose read was answered.
-    pub(super) fn push_write(&mut self, read: &Sent, (key, value): (&[u8], &[u8])) {
+    pub(super) fn push_write(&mut self, read: &Sent, key: &[u8], value: &[u8]) {
         let time_to_live = read.time_to_live;
         match self.address.protocol {
             Protocol::Resp => encode_set(&mut self.output, key, value, time_to_live),

@@ -461,8 +461,8 @@ impl<'a> Driver<'a> {
         match sent.stage {
             Stage::Greeting => return,
             Stage::Read if answer != Answer::Refused => {
-                let bytes = self.plan.requests.key_and_value(sent.key_index, sent.value_id);
-                self.plan.connections[index].push_write(&sent, bytes);
+                let (key, value) = self.plan.requests.key_and_value(sent.key_index, sent.value_id);
+                self.plan.connections[index].push_write(&sent, key, value);
                 return;
             }
             Stage::Whole | Stage::Read | Stage::Write => {}

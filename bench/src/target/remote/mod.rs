@@ -15,6 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use address::{Address, Protocol};
+use connection::Connection;
+use driver::{Driver, End, Outcome, Plan};
+use probe::Probe;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{
@@ -23,17 +27,14 @@ use super::{
 };
 use crate::interrupt;
 use crate::options::MeasureOptions;
-use crate::pace::Schedule;
+use crate::pace::{Schedule, ThreadShare};
 use crate::proc::{CpuTime, ServerProcess, online_cpus};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::{Feed, Timeline, TimelinePoint};
 use crate::workload::{CommandTemplate, Generator, Part, Workload};
-use address::{Address, Protocol};
+
 pub use address::{PASSWORD_VARIABLE, Readiness};
-use connection::Connection;
-use driver::{Driver, End, Outcome, Plan};
-use probe::Probe;
 
 /// Number of outstanding requests on each connection of the load phase.
 const LOADING_PIPELINE: usize = 64;
@@ -233,7 +234,10 @@ impl RemoteTarget {
     fn plan(
         &self,
         connections: Vec<Connection>,
-        (requests, schedule, end, pipeline): (Generator, Option<Schedule>, End, usize),
+        requests: Generator,
+        schedule: Option<Schedule>,
+        end: End,
+        pipeline: usize,
         measure_at: Instant,
         feed: Feed,
     ) -> Plan {
@@ -270,8 +274,16 @@ impl RemoteTarget {
             .into_iter()
             .enumerate()
             .map(|(thread, connections)| {
-                let plan = plan(thread, start, measure_at);
-                let plan = self.plan(connections, plan, measure_at, timeline.feed());
+                let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
+                let plan = self.plan(
+                    connections,
+                    requests,
+                    schedule,
+                    end,
+                    pipeline,
+                    measure_at,
+                    timeline.feed(),
+                );
                 Driver::new(plan, &stop)
             })
             .collect::<Result<Vec<_>, Failure>>()?;
@@ -370,7 +382,7 @@ impl Target for RemoteTarget {
         let task = Task { warmup: options.warmup, duration, goal };
         let round = self.run_threads(task, |thread, start, measure_at| {
             let (stream, thread_count) = (thread as u64, options.threads as u64);
-            let part = (thread, options.threads);
+            let part = ThreadShare { thread, thread_count: options.threads };
             let schedule = options.pace().schedule(start, part, self.workload.seed);
             let end = match options.requests {
                 Some(count) => {

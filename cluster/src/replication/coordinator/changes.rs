@@ -189,7 +189,8 @@ impl Coordinator {
     pub(super) fn on_round_answer(
         &mut self,
         now: Now,
-        (id, attempt): (OpId, u8),
+        id: OpId,
+        attempt: u8,
         from: NodeId,
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
@@ -402,7 +403,7 @@ impl Coordinator {
             // Not before the end of the round: the log must not spread a value that was not accepted.
             let sequence = self.log(Rc::clone(proposed));
             let until = now.at + self.config.request_timeout;
-            self.settle(now, &round.targets, request_of(id, round.attempt), (sequence, until));
+            self.settle(now, &round.targets, request_of(id, round.attempt), sequence, until);
         }
         for op in &round.ops {
             let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };

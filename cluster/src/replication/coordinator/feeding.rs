@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use rkyv::util::AlignedVec;
 
-use super::super::catch_up::BATCH_COUNT;
 use super::ops::Entry;
 use super::{Coordinator, CoordinatorOutput, OpId, View, request_of};
 use crate::model::NodeId;
 use crate::mutation;
+use crate::replication::catch_up::{BATCH_COUNT, SliceEnd};
 use crate::time::Now;
 use crate::token::Slot;
 use crate::wire::message::{Ask, AskKind};
@@ -41,7 +41,12 @@ impl Coordinator {
             self.catch_up.due(now.at, |peer| self.view.as_ref().is_some_and(|it| is_fed(it, peer)))
         {
             // A batch counts as under way while the driver reads it.
-            self.catch_up.started(now.at, peer, (from, 0, false), 1);
+            self.catch_up.started(
+                now.at,
+                peer,
+                SliceEnd { next: from, lost_count: 0, is_last: false },
+                1,
+            );
             self.outputs.push_back(CoordinatorOutput::CatchUp { peer, from });
         }
     }
@@ -60,7 +65,8 @@ impl Coordinator {
         let entries = slice.entries.iter().filter_map(|entry| Some((entry, for_peer(entry)?)));
         let entries: Vec<(&AlignedVec, u64)> = entries.collect();
         let can_send = is_fed(view, peer);
-        let place = (slice.next, slice.lost_count, slice.is_last);
+        let place =
+            SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
         self.catch_up.started(now.at, peer, place, entries.len());
         let until = now.at + self.config.request_timeout;
         for (entry, epoch) in entries {

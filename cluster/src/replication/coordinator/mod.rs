@@ -311,13 +311,7 @@ impl Coordinator {
     }
 
     /// Starts a client's operation on one key.
-    pub fn begin(
-        &mut self,
-        now: Now,
-        (token, key): (Token, &[u8]),
-        level: Level,
-        work: Work,
-    ) -> OpId {
+    pub fn begin(&mut self, now: Now, token: Token, key: &[u8], level: Level, work: Work) -> OpId {
         self.assert_drained();
         let id = self.ops.add();
         self.skew.mark(id, now.at);
@@ -460,7 +454,7 @@ impl Coordinator {
         if let Some(sequence) = self.unconfirmed.take(from, reply.request) {
             self.on_settled_answer(now, from, reply, sequence);
         } else if self.rounds.contains_key(&id) {
-            self.on_round_answer(now, (id, attempt), from, reply, mutation);
+            self.on_round_answer(now, id, attempt, from, reply, mutation);
         } else {
             match self.ops.get(id) {
                 Some(Entry::Write(write)) if write.attempt == attempt => {

@@ -91,7 +91,7 @@ impl Coordinator {
         if !matches!(outcome, Outcome::NotApplied(_)) {
             let sequence = self.log(write.proposed());
             let request = request_of(id, write.attempt);
-            self.settle(now, &write.targets, request, (sequence, write.common.until));
+            self.settle(now, &write.targets, request, sequence, write.common.until);
         }
         self.report(id, outcome);
     }

@@ -75,13 +75,14 @@ impl Coordinator {
         now: Now,
         targets: &Targets,
         request: RequestId,
-        (sequence, until): (u64, Instant),
+        sequence: u64,
+        until: Instant,
     ) {
         for (node, status) in &targets.nodes {
             let missed = match status {
                 Status::Yes => None,
                 Status::Asked if until > now.at => {
-                    self.unconfirmed.expect(*node, request, (sequence, until))
+                    self.unconfirmed.expect(*node, request, sequence, until)
                 }
                 _ => Some(sequence),
             };

@@ -47,7 +47,7 @@ impl Acceptor {
         };
         let ask = Ask { request: 1, epoch, kind };
         let (store, clock) = (&mut self.store, &mut self.clock);
-        let answer = self.replica.handle(store, clock, &context, ask, (token, mutation));
+        let answer = self.replica.handle(store, clock, &context, ask, token, mutation);
         answer.unwrap().reply.unwrap().kind
     }
 

@@ -132,7 +132,7 @@ fn abandoned_promise_does_not_block_repair() {
         let (mutation, epoch) = (mutation::access(&newer).unwrap(), topology.epoch());
         let (clock, ask) = (coordinator.clock_mut(), Ask { request: 5, epoch, kind });
         let token = topology.placement.token(mutation.key);
-        let answer = replica.handle(store, clock, &context, ask, (token, &mutation)).unwrap();
+        let answer = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
         answer.reply.unwrap().kind
     };
     assert_eq!(ask(AskKind::Repair), ReplyKind::Written { replaced: false });

@@ -168,7 +168,7 @@ impl Cluster {
         let at = NodeId(at);
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
-        let op = coordinator.begin(now, (Slot::of(key).first(), key), level, work);
+        let op = coordinator.begin(now, Slot::of(key).first(), key, level, work);
         self.keys.insert((at, op), key.to_vec());
         self.drain(at);
         (at, op)
@@ -255,7 +255,7 @@ impl Cluster {
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
-        let answer = replica.handle(store, clock, &context, ask, (token, &mutation)).unwrap();
+        let answer = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
         if let Some(reply) = answer.reply {
             self.wire.push_back((to, from, Sent::Reply(reply, answer.record)));
         }

@@ -53,8 +53,14 @@ impl One {
             is_whole: &|_| false,
             wall: WALL,
         };
-        let place = (Slot::of(mutation.key).first(), mutation);
-        self.replica.handle(&mut self.store, &mut self.clock, &context, ask, place)
+        self.replica.handle(
+            &mut self.store,
+            &mut self.clock,
+            &context,
+            ask,
+            Slot::of(mutation.key).first(),
+            mutation,
+        )
     }
 
     fn answer(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> Answer {

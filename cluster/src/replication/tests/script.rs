@@ -112,7 +112,7 @@ impl Script {
 
     pub(super) fn begin(&mut self, key: &[u8], level: Level, work: Work) -> OpId {
         let now = self.now();
-        let op = self.coordinator.begin(now, (Slot::of(key).first(), key), level, work);
+        let op = self.coordinator.begin(now, Slot::of(key).first(), key, level, work);
         let letter = LETTERS[self.letters.len() % LETTERS.len()];
         self.letters.insert(op, (key.to_vec(), letter));
         self.drain();

@@ -94,3 +94,14 @@ pub enum AgreementOutput {
     /// This node has left the topology, as it was told to.
     Left,
 }
+
+/// Decides when a node without a cluster forms one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Forming {
+    /// Never: it joins the cluster of its seeds.
+    Never,
+    /// After it has listened without hearing of a cluster: see [`LISTEN`].
+    Unheard,
+    /// At once: it was told to, and has no node to ask.
+    AtOnce,
+}

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::proposing::ChangeOptions;
 use super::{Agreement, AgreementOutput, Request};
 use crate::model::NodeId;
 use crate::time::Instant;
@@ -65,7 +66,7 @@ impl Agreement {
         }
         let has_time = is_idle && self.retry_at.is_none();
         if !left.is_empty() {
-            self.change_request(now, (None, false), Change::Fill(left.to_vec()));
+            self.request_change(now, ChangeOptions::default(), Change::Fill(left.to_vec()));
         }
         if has_time || self.retry_at.is_some_and(|at| at > now + self.pause()) {
             self.retry_at = Some(now + self.pause());

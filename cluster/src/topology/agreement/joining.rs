@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::news::{News, Stamp};
+use super::proposing::ChangeOptions;
 use super::request::{Answer, Request};
 use super::{
     ASK, Agreement, AgreementOutput, ChangeRequest, LISTEN, LOOK_COUNT, Survey, Via, first_topology,
@@ -12,6 +13,14 @@ use crate::model::{MemberId, Timestamp};
 use crate::time::Instant;
 use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
 use crate::wire::VERSION_LOSS;
+
+/// What a node says of itself when it asks to join.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JoinClaim<'a> {
+    pub(super) cluster: u64,
+    pub(super) is_empty: bool,
+    pub(super) replaces: &'a str,
+}
 
 impl Agreement {
     /// True when the topology does not contain this node as it is.
@@ -57,8 +66,8 @@ impl Agreement {
     /// Proposes that this node has recovered all that it may have lost.
     pub(super) fn on_caught_up(&mut self, now: Instant) {
         let change = Change::Heal(self.own.member.id, self.own.member.store);
-        if !self.requested.iter().any(|change_request| change_request.change == change) {
-            self.change_request(now, (None, false), change);
+        if !self.requested.iter().any(|it| it.change == change) {
+            self.request_change(now, ChangeOptions::default(), change);
         }
     }
 
@@ -70,7 +79,7 @@ impl Agreement {
         let is_requested =
             |it: &ChangeRequest| matches!(it.change, Change::Settled(_, its, _) if its == round);
         if !is_known && !self.requested.iter().any(is_requested) {
-            self.change_request(now, (None, false), change);
+            self.request_change(now, ChangeOptions::default(), change);
         }
     }
 
@@ -185,7 +194,7 @@ impl Agreement {
         now: Instant,
         via: Via,
         member: Member,
-        (cluster, is_empty, replaces): (u64, bool, &str),
+        JoinClaim { cluster, is_empty, replaces }: JoinClaim<'_>,
     ) {
         let Some(current) = &self.kept.current else {
             return self.answer(via, Answer::Told(News::Nothing));
@@ -229,8 +238,8 @@ impl Agreement {
             Ok(Some(_)) => {
                 let answer = self.rejected.remove(&id).map_or(Answer::Pending, Answer::Rejected);
                 self.answer(via, answer);
-                if !self.requested.iter().any(|change_request| change_request.change == change) {
-                    self.change_request(now, (None, false), change);
+                if !self.requested.iter().any(|it| it.change == change) {
+                    self.request_change(now, ChangeOptions::default(), change);
                 }
             }
         }

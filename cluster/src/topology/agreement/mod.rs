@@ -65,14 +65,16 @@ use fastrand::Rng;
 
 use self::acceptor::{Kept, Vote};
 use self::clearing::Clearing;
+use self::joining::JoinClaim;
 use self::news::{History, News, Stamp, Step};
 use self::proposal::{Promise, Proposal};
+use self::proposing::ChangeOptions;
 use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
 use crate::model::MemberId;
 use crate::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, kept_of, kept_token_secret, kept_version};
-pub use self::events::{AgreementOutput, Failure, Input, Survey, Tag, Via};
+pub use self::events::{AgreementOutput, Failure, Forming, Input, Survey, Tag, Via};
 pub use self::request::{Answer, Request};
 
 /// Time for which a node that may form a cluster listens for an existing one of this name. If a
@@ -98,17 +100,6 @@ const ASK: Duration = Duration::from_millis(300);
 const REQUESTED_COUNT_MAX: usize = 64;
 /// Most requests for a promise that wait for a survey.
 const PREPARE_COUNT_MAX: usize = 64;
-
-/// Decides when a node without a cluster forms one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forming {
-    /// Never: it joins the cluster of its seeds.
-    Never,
-    /// After it has listened without hearing of a cluster: see [`LISTEN`].
-    Unheard,
-    /// At once: it was told to, and has no node to ask.
-    AtOnce,
-}
 
 /// The node's description of itself.
 #[derive(Clone, Debug)]
@@ -305,14 +296,16 @@ impl Agreement {
             Input::Answer(from, answer) => self.on_answer(now, from, answer),
             Input::Surveyed(via, survey) => self.on_surveyed(now, via, survey),
             Input::ChangeRequest(tag, change) => {
-                self.change_request(now, (Some(tag), false), change)
+                let options = ChangeOptions { tag: Some(tag), accepts_loss: false };
+                self.request_change(now, options, change);
             }
             Input::ChangeRequestWithLoss(tag, change) => {
-                self.change_request(now, (Some(tag), true), change)
+                let options = ChangeOptions { tag: Some(tag), accepts_loss: true };
+                self.request_change(now, options, change);
             }
             Input::Want(change) => {
-                if !self.requested.iter().any(|change_request| change_request.change == change) {
-                    self.change_request(now, (None, false), change);
+                if !self.requested.iter().any(|it| it.change == change) {
+                    self.request_change(now, ChangeOptions::default(), change);
                 }
             }
             Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
@@ -356,7 +349,12 @@ impl Agreement {
                 self.answer(via, lacks.map_or(Answer::Told(News::Nothing), Answer::Lacks));
             }
             Request::Join { member, cluster, is_empty, replaces } => {
-                self.on_join(now, via, member, (cluster, is_empty, &replaces));
+                self.on_join(
+                    now,
+                    via,
+                    member,
+                    JoinClaim { cluster, is_empty, replaces: &replaces },
+                );
             }
             Request::Prepare { news, base, ballot, is_barrier } => {
                 if let Some(answer) = self.meet(now, &news, base) {
@@ -556,7 +554,7 @@ impl Agreement {
         let changes = usize::try_from(known).ok().and_then(|known| changes.get(known..));
         let changes = changes.expect("each change makes an epoch");
         let (topology, stamp, steps) =
-            news::follow((current, self.stamp), changes).ok_or(Stamp::NONE)?;
+            news::follow(current, self.stamp, changes).ok_or(Stamp::NONE)?;
         if stamp != latest {
             return Err(Stamp::NONE);
         }

@@ -102,7 +102,8 @@ impl History {
 
 /// Applies changes. Returns the last topology and the steps to it; `None` if a change is not possible.
 pub(super) fn follow(
-    (base, stamp): (&Topology, Stamp),
+    base: &Topology,
+    stamp: Stamp,
     changes: &[Change],
 ) -> Option<(Topology, Stamp, Vec<Step>)> {
     let (mut latest, mut stamp) = (base.clone(), stamp);
@@ -136,7 +137,7 @@ mod tests {
         let base = topology(2, 3);
         let changes = [Change::Join(member(3)), Change::Clear(7, 1), Change::Replicas(2, 0)];
         let stamp = Stamp::of(&base);
-        let (latest, last, steps) = follow((&base, stamp), &changes).unwrap();
+        let (latest, last, steps) = follow(&base, stamp, &changes).unwrap();
         let second = steps[1].0;
         let mut history = History::default();
         history.extend(steps);
@@ -147,7 +148,7 @@ mod tests {
         };
         assert_eq!((from, to, changes.len()), (second, last, 2));
         let known = base.after(&Change::Join(member(3))).unwrap().unwrap();
-        let (reached, reached_stamp, _) = follow((&known, second), &changes).unwrap();
+        let (reached, reached_stamp, _) = follow(&known, second, &changes).unwrap();
         assert_eq!((reached, reached_stamp), (latest, last));
         for number in 0..1_000 {
             history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Nothing)]);

@@ -68,8 +68,10 @@ pub(super) struct Proposal {
 impl Proposal {
     /// Proposes a change from `base` to `value`.
     pub(super) fn new(
-        (base, stamp): (Topology, Stamp),
-        (change, value): (Change, Topology),
+        base: Topology,
+        stamp: Stamp,
+        change: Change,
+        value: Topology,
         ballot: Ballot,
     ) -> Self {
         assert_eq!(value.epoch, base.epoch + 1);
@@ -258,7 +260,7 @@ mod tests {
 
     fn proposal(base: &Topology, change: &Change) -> Proposal {
         let value = base.after(change).unwrap().unwrap();
-        Proposal::new((base.clone(), Stamp::of(base)), (change.clone(), value), BALLOT)
+        Proposal::new(base.clone(), Stamp::of(base), change.clone(), value, BALLOT)
     }
 
     /// A newcomer is let in by majorities of those before and after.

@@ -16,6 +16,13 @@ use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
 
+/// Who hears the outcome of a change, and whether it may lose data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ChangeOptions {
+    pub(super) tag: Option<Tag>,
+    pub(super) accepts_loss: bool,
+}
+
 impl ChangeRequest {
     /// The change to propose for the wish, and the topology after it. A removal always goes above the
     /// last one, since it also has to remove the writes after that.
@@ -36,10 +43,10 @@ impl ChangeRequest {
 }
 
 impl Agreement {
-    pub(super) fn change_request(
+    pub(super) fn request_change(
         &mut self,
         now: Instant,
-        (tag, accepts_loss): (Option<Tag>, bool),
+        ChangeOptions { tag, accepts_loss }: ChangeOptions,
         change: Change,
     ) {
         if self.requested.len() >= REQUESTED_COUNT_MAX {
@@ -69,8 +76,8 @@ impl Agreement {
         }
         let base = self.kept.current.clone().filter(|base| self.is_member(base));
         let Some(base) = base else { return self.wait_for_membership(now) };
-        let is_wished = !self.requested.is_empty();
-        let next = match self.requested.front().map(|change_request| change_request.after(&base)) {
+        let is_requested = !self.requested.is_empty();
+        let (change, value) = match self.requested.front().map(|it| it.after(&base)) {
             Some(Ok(Some(next))) => next,
             Some(Ok(None)) | Some(Err(_)) => {
                 let change_request = self.requested.pop_front().expect("a change is requested");
@@ -95,8 +102,8 @@ impl Agreement {
         }
         self.ballot_min = above + 1;
         let ballot = Ballot { timestamp: self.ballot_min, proposer: self.own.member.id };
-        let mut proposal = Proposal::new((base, self.stamp), next, ballot);
-        proposal.is_own = is_wished;
+        let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
+        proposal.is_own = is_requested;
         (proposal.begun_at, proposal.drift_max) = (wall, self.own.drift_max);
         proposal.requested_count = self.requested.len();
         proposal.is_barrier |= self.must_freeze;
@@ -116,11 +123,11 @@ impl Agreement {
 
     /// Lets the wishes of a node that is no member wait until it is one, or until their time is up.
     fn wait_for_membership(&mut self, now: Instant) {
-        while self.requested.front().is_some_and(|change_request| change_request.until <= now) {
+        while self.requested.front().is_some_and(|it| it.until <= now) {
             let change_request = self.requested.pop_front().expect("a change is requested");
             self.end_change_request(&change_request, Err(Refusal::NoMajority));
         }
-        self.retry_at = self.requested.front().map(|change_request| change_request.until);
+        self.retry_at = self.requested.front().map(|it| it.until);
     }
 
     /// Stops waiting for promises that are not strictly needed.
@@ -251,8 +258,7 @@ impl Agreement {
     /// Ends the attempt. The wish is tried again until its time is up.
     pub(super) fn give_up(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
-        let is_late =
-            self.requested.front().is_some_and(|change_request| change_request.until <= now);
+        let is_late = self.requested.front().is_some_and(|it| it.until <= now);
         if is_late && let Some(change_request) = self.requested.pop_front() {
             self.end_change_request(&change_request, Err(refusal));
         }

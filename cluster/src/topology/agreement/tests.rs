@@ -261,7 +261,8 @@ fn perhaps_first() -> (Agreement, WallTime) {
 /// Runs until a given time. Returns all outputs, and the time at which the node had a topology.
 fn run(
     agreement: &mut Agreement,
-    (from, to): (Instant, Instant),
+    from: Instant,
+    to: Instant,
 ) -> (Vec<AgreementOutput>, Option<Instant>) {
     let (mut now, mut seen, mut had_at) = (from, Vec::new(), None);
     loop {
@@ -289,7 +290,7 @@ fn run(
 fn first_node_listens_before_forming_a_cluster() {
     let (mut agreement, _) = perhaps_first();
     let start = Instant::ZERO + Duration::from_secs(3);
-    let (seen, formed_at) = run(&mut agreement, (start, start + Duration::from_secs(10)));
+    let (seen, formed_at) = run(&mut agreement, start, start + Duration::from_secs(10));
     assert_eq!(formed_at, Some(start + LISTEN), "from when it runs");
     let first = Topology::first(7, [7; 16], 3, member(1));
     let [AgreementOutput::Survey(_), AgreementOutput::Keep(_), AgreementOutput::Install(installed)] =
@@ -316,8 +317,10 @@ fn founder_forms_at_once_and_joiner_never() {
     let agreement = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     assert_eq!(agreement.current().map(|it| it.epoch), Some(1));
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
-    let hour = (Instant::ZERO, Instant::ZERO + Duration::from_secs(3_600));
-    assert_eq!(run(&mut agreement, hour).1, None);
+    assert_eq!(
+        run(&mut agreement, Instant::ZERO, Instant::ZERO + Duration::from_secs(3_600)).1,
+        None
+    );
 }
 
 /// The node lost its directory, and the same command started it again: the other members still
@@ -326,7 +329,7 @@ fn founder_forms_at_once_and_joiner_never() {
 fn live_cluster_is_joined_instead_of_formed() {
     let (mut agreement, wall) = perhaps_first();
     let now = Instant::ZERO + Duration::from_millis(1_400);
-    let (_, had_at) = run(&mut agreement, (Instant::ZERO, now));
+    let (_, had_at) = run(&mut agreement, Instant::ZERO, now);
     assert_eq!(had_at, None);
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
     agreement.handle(now, wall, Input::Heard(other, Epoch(2)));
@@ -336,7 +339,7 @@ fn live_cluster_is_joined_instead_of_formed() {
         [told.clone(), AgreementOutput::Ask(other, Request::Ask(Stamp::NONE))]
     );
     let end = now + Duration::from_secs(3_600);
-    let (seen, had_at) = run(&mut agreement, (now, end));
+    let (seen, had_at) = run(&mut agreement, now, end);
     assert_eq!(had_at, None);
     assert!(!seen.contains(&told), "it is told once");
     // It asks to join in place of the member that has its address.
@@ -346,7 +349,7 @@ fn live_cluster_is_joined_instead_of_formed() {
     agreement.handle(end, wall, Input::Answer(other, answer));
     assert_eq!(agreement.current(), Some(&topology));
     outputs(&mut agreement);
-    let (seen, _) = run(&mut agreement, (end + ASK, end + ASK * 2));
+    let (seen, _) = run(&mut agreement, end + ASK, end + ASK * 2);
     let join =
         Request::Join { member: member(1), cluster: 5, is_empty: true, replaces: String::new() };
     assert!(seen.contains(&AgreementOutput::Ask(other, join)), "{seen:?}");
@@ -374,8 +377,10 @@ fn other_loners_do_not_prevent_forming() {
     for answer in [Answer::Told(News::Nothing), Answer::Lacks(Stamp::NONE)] {
         agreement.handle(Instant::ZERO, wall, Input::Answer(member(2).address, answer));
     }
-    let while_listening = (Instant::ZERO, Instant::ZERO + LISTEN * 2);
-    assert_eq!(run(&mut agreement, while_listening).1, Some(Instant::ZERO + LISTEN));
+    assert_eq!(
+        run(&mut agreement, Instant::ZERO, Instant::ZERO + LISTEN * 2).1,
+        Some(Instant::ZERO + LISTEN)
+    );
 }
 
 /// A node that is no member names the members.
@@ -383,7 +388,7 @@ fn other_loners_do_not_prevent_forming() {
 fn nonmember_redirects_newcomers_to_members() {
     let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
     let wall = WallTime::EPOCH;
-    run(&mut agreement, (Instant::ZERO, Instant::ZERO + ASK));
+    run(&mut agreement, Instant::ZERO, Instant::ZERO + ASK);
     let topology = crate::topology::tests::topology(2, 3);
     let known =
         Input::Answer(member(1).address, Answer::Told(News::Whole(Box::new(topology.clone()))));

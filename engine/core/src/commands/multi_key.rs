@@ -39,7 +39,7 @@ pub(super) fn rename(
     words: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed(move_key(scope, (words[1], words[2]), RENAME)?, reply)
+    reply_renamed(move_key(scope, words[1], words[2], RENAME)?, reply)
 }
 
 /// Writes the reply of `RENAME`.
@@ -57,7 +57,7 @@ pub(super) fn rename_if_absent(
     words: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed_if_absent(move_key(scope, (words[1], words[2]), RENAME_IF_ABSENT)?, reply)
+    reply_renamed_if_absent(move_key(scope, words[1], words[2], RENAME_IF_ABSENT)?, reply)
 }
 
 /// Writes the reply of `RENAMENX`.
@@ -75,7 +75,7 @@ pub(super) fn copy(
     words: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let moved = move_key(scope, (words[1], words[2]), parse_copy(words)?)?;
+    let moved = move_key(scope, words[1], words[2], parse_copy(words)?)?;
     reply.integer(i64::from(moved == Moved::Done));
     Ok(())
 }
@@ -103,7 +103,8 @@ pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
 
 fn move_key(
     scope: &mut TransactionScope<'_>,
-    (source, target): (&[u8], &[u8]),
+    source: &[u8],
+    target: &[u8],
     how: Move,
 ) -> Result<Moved> {
     let (from, to) = (scope.key(source), scope.key(target));

@@ -215,7 +215,7 @@ pub(crate) fn run_request(
     match command.run {
         Run::Key(_) => {
             let token = scope.key(words[command.keys.first]).token;
-            run_part(command, (scope, token), words, protocol, out)?;
+            run_part(command, scope, token, words, protocol, out)?;
         }
         Run::Each(each) => return run_each(command, each, words, scope, protocol, out),
         Run::MultiKey(run) => {
@@ -239,7 +239,8 @@ pub(crate) fn run_request(
 /// Runs the part of a request for one key.
 fn run_part(
     command: &Command,
-    (scope, token): (&mut TransactionScope<'_>, Token),
+    scope: &mut TransactionScope<'_>,
+    token: Token,
     words: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
@@ -284,7 +285,7 @@ fn run_each(
         }
         let words = &words[1 + at * step..][..step];
         let token = scope.key(words[0]).token;
-        match run_part(command, (scope, token), words, protocol, out)? {
+        match run_part(command, scope, token, words, protocol, out)? {
             Part::Count(counts) => memo.counted += i64::from(counts),
             // One of several keys has failed: the others are tried in the next request, or not at
             // all.

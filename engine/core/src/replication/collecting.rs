@@ -55,7 +55,8 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        (round, floor): (u64, Timestamp),
+        round: u64,
+        floor: Timestamp,
     ) {
         let is_new = self.collecting.telling.as_ref().is_none_or(|(known, _)| known.round != round);
         if is_new && self.coordinator.clock_trouble(now).is_none() {

@@ -214,7 +214,7 @@ impl Replication {
             return self.forwarding.wait(token, Incoming { runner, level, stays });
         }
         if let Some((to, route, entry)) = handed {
-            return self.hand_over(now, (to, route), runner, entry);
+            return self.hand_over(now, to, route, runner, entry);
         }
         self.forwarding.begin_here(token, is_for_others);
         let work = match effect {
@@ -233,7 +233,7 @@ impl Replication {
             let error = Error::NotApplied { why: Why::NoCluster };
             return self.end(pending.runner, Err(error), Version::ZERO);
         }
-        let op = self.coordinator.begin(now, (token, key), pending.level, work);
+        let op = self.coordinator.begin(now, token, key, pending.level, work);
         self.traces.begin(now.at, Traced::Whole(op), pending.runner.name(), key);
         let before = self.pending.insert(op, pending);
         assert!(before.is_none(), "an operation is begun once");
@@ -339,20 +339,21 @@ impl Replication {
             Part::Count(counts) => End::Count(counts),
             Part::Failed | Part::Wait => End::Failed,
         };
-        self.tell(reply_to, (part, end), bytes, version);
+        self.tell(reply_to, part, end, bytes, version);
     }
 
     fn fail(&mut self, reply_to: ReplyTo, error: Error) {
         let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
         let end = if is_unknown { End::Uncertain } else { End::Failed };
         let text = Failure::Store(error).to_string().into_bytes();
-        self.tell(reply_to, (Part::Failed, end), text, Version::ZERO);
+        self.tell(reply_to, Part::Failed, end, text, Version::ZERO);
     }
 
     pub(super) fn tell(
         &mut self,
         reply_to: ReplyTo,
-        (part, end): (Part, End),
+        part: Part,
+        end: End,
         bytes: Vec<u8>,
         version: Version,
     ) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::anti_entropy::{self, AntiEntropyOutput, Compared, Stats};
+use gridkv_cluster::anti_entropy::{self, AntiEntropyOutput, Compared, Stats, Stretch};
 use gridkv_cluster::wire::comparison::first_token;
 use gridkv_cluster::wire::message::{Ask, AskKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
@@ -17,11 +17,11 @@ pub(super) struct Versions<'a>(pub(super) &'a Shards);
 impl anti_entropy::Versions for Versions<'_> {
     fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        let shard = ShardRange::owner(span.0, self.0.layout().shard_count);
+        let shard = ShardRange::owner(span.first, self.0.layout().shard_count);
         let shard = self.0.iter().find(|it| it.index() == shard.0);
         shard.expect("the compared shard is on this core").walk_versions(span, budget, visit)
     }
@@ -61,7 +61,7 @@ impl Replication {
                     self.outputs.push_back(ReplicationOutput::CaughtUp { unsure_count });
                 }
                 AntiEntropyOutput::Settled(round, floor) => {
-                    self.tell_when_durable(now, shards, (round, floor));
+                    self.tell_when_durable(now, shards, round, floor);
                 }
                 AntiEntropyOutput::Forget(token, version) => self.forget_deleted(token, version),
                 AntiEntropyOutput::Filled(filled) => {

@@ -264,7 +264,8 @@ impl Replication {
     pub(super) fn hand_over(
         &mut self,
         now: Now,
-        (to, route): (Place, Route),
+        to: Place,
+        route: Route,
         runner: Runner,
         entry: Vec<u8>,
     ) {
@@ -389,7 +390,7 @@ impl Replication {
             if let Some(handed) = self.forwarding.handed.remove(&id) {
                 self.traces.end(now.at, Traced::Handed(id, handed.node), "answered");
                 let token = handed.runner.token();
-                self.end_elsewhere(handed.runner, (part, end), bytes, version);
+                self.end_elsewhere(handed.runner, part, end, bytes, version);
                 self.end_handed(token, handed.is_relayed);
             }
         }
@@ -426,13 +427,14 @@ impl Replication {
     fn end_elsewhere(
         &mut self,
         runner: Runner,
-        (part, end): (Part, End),
+        part: Part,
+        end: End,
         bytes: &[u8],
         version: Version,
     ) {
         match runner {
             Runner::Request { request, .. } => {
-                self.tell(request.reply_to, (part, end), bytes.to_vec(), version);
+                self.tell(request.reply_to, part, end, bytes.to_vec(), version);
             }
             Runner::Job(mut job) => {
                 let is_done = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));

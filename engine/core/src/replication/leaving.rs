@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Token, Version};
 use gridkv_storage::LogPosition;
 
@@ -66,7 +67,9 @@ impl Replication {
         let count = self.leaving.deleted.len().min(TURN_COUNT);
         for (token, version) in self.leaving.deleted.drain(..count).collect::<Vec<_>>() {
             let (shard, mut there) = (shards.of(token), Vec::new());
-            shard.walk_versions((token, token), 1, &mut |_, version| there.push(version));
+            shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
+                there.push(version)
+            });
             // A write that came since then stays. There is one record, so a budget of one is enough.
             if there == [version] && shard.forget(token, token, 1).is_some() {
                 self.leaving.deleted.push_back((token, version));

@@ -33,6 +33,7 @@ mod commands;
 mod comparing;
 pub(crate) mod forwarding;
 mod leaving;
+mod output;
 pub mod readiness;
 pub mod traces;
 mod watermarks;
@@ -78,6 +79,7 @@ use crate::wait::Wait;
 
 pub(crate) use self::commands::Incoming;
 pub use self::commands::Lookups;
+pub use self::output::{Place, ReplicationOutput};
 
 /// A core has a turn at least every tenth of a second. If it had none for this long, its node stood
 /// still, and other nodes may have given it up.
@@ -85,42 +87,6 @@ const STOOD_STILL: Duration = Duration::from_millis(500);
 
 /// Time after such a pause in which all messages that had arrived by then are read.
 const FLUSHED_AFTER: Duration = Duration::from_millis(200);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-/// A shard of a peer.
-pub struct Place {
-    /// The peer's number.
-    pub node: NodeId,
-    /// The peer's present address.
-    pub address: SocketAddr,
-    /// The shard's number in the peer.
-    pub shard: u16,
-}
-
-/// An action for the driver.
-#[expect(missing_docs, reason = "each variant's text explains its fields")]
-pub enum ReplicationOutput {
-    /// Send a message to a peer's replica. If it cannot be sent, call [`Replication::on_lost`] after
-    /// all outputs.
-    Ask { to: Place, ask: Ask, mutation: Archive },
-    /// Send an answer to a peer's coordinator.
-    Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
-    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Replication::on_unsent`].
-    Command { to: Place, id: u64, entry: Vec<u8> },
-    /// Send the reply to a peer's command.
-    CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Tell the node's membership that this core has caught up with its peers. `unsure_count`
-    /// is the number of parts of which all replicas may have lacked something.
-    CaughtUp { unsure_count: usize },
-    /// Tell the membership that this core has filled slots that are moving here.
-    Filled(Vec<Filled>),
-    /// Tell the membership that this core has compared all its copies in a round of the collection.
-    Settled(Settled),
-    /// Tell the membership that the store of that number has lost acknowledged writes.
-    DataLossSuspected(u64),
-    /// Log a part of a traced operation.
-    Traced(traces::Span),
-}
 
 /// Work of this node's own that has ended.
 pub(crate) enum Ended {
@@ -436,7 +402,8 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        (from, link): (NodeId, LinkId),
+        from: NodeId,
+        link: LinkId,
         body: &[u8],
     ) -> Result<u64, DecodeError> {
         const BATCH: usize = 32;
@@ -467,20 +434,18 @@ impl Replication {
                     Message::Ask(ask, mutation) => {
                         let token = tokens.next().expect("each that asks has one");
                         if matches!(ask.kind, AskKind::Mark | AskKind::ReadWatermark) {
-                            self.on_mark((from, link), ask, &mutation);
+                            self.on_mark(from, link, ask, &mutation);
                             continue;
                         }
                         self.traces.serve(now.at, link, ask, mutation.key);
-                        let (source, header) = (Source::Link(link), (token, &mutation));
-                        self.ask_replica(now, shards, source, ask, header);
+                        self.ask_replica(now, shards, Source::Link(link), ask, token, &mutation);
                     }
                     Message::Reply(Reply { request, kind: ReplyKind::Recalled { mark } }, _) => {
                         self.on_recalled(from, request, mark.into());
                     }
                     Message::Reply(reply, record) if AntiEntropy::is_its(reply.request) => {
                         let versions = comparing::Versions(shards);
-                        let reply = (from, reply);
-                        self.anti_entropy.on_reply(now, &versions, reply, record.as_ref());
+                        self.anti_entropy.on_reply(now, &versions, from, reply, record.as_ref());
                     }
                     Message::Reply(reply, record) => {
                         self.traces.end(now.at, Traced::Asked(reply.request, from), "answered");
@@ -584,7 +549,7 @@ impl Replication {
             } else if let Some((ask, archive)) = self.local.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
                 let token = comparing::token_of(shards.token_key(), &ask, &mutation);
-                self.ask_replica(now, shards, Source::Own, ask, (token, &mutation));
+                self.ask_replica(now, shards, Source::Own, ask, token, &mutation);
             } else if let Some(incoming) = self.incoming.pop_front() {
                 self.begin(now, shards, incoming);
             } else if !self.go_on_comparing(now, shards) {
@@ -604,7 +569,7 @@ impl Replication {
                 let any = any.filter(|_| ask.kind == AskKind::Clock);
                 let token = any.unwrap_or_else(|| Slot::of(key).first());
                 self.traces.ask(now.at, &to, ask, key);
-                self.send(&to, ask, (token, &mutation));
+                self.send(&to, ask, token, &mutation);
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
             CoordinatorOutput::Compute { op, record, version } => {
@@ -623,7 +588,7 @@ impl Replication {
     }
 
     /// Sends a message to replicas: this core's own, and peers'.
-    fn send(&mut self, nodes: &[NodeId], ask: Ask, (token, archive): (Token, &Archive)) {
+    fn send(&mut self, nodes: &[NodeId], ask: Ask, token: Token, archive: &Archive) {
         let Some(state) = &self.state else { return };
         for node in nodes {
             let mutation = Archive::clone(archive);
@@ -642,7 +607,8 @@ impl Replication {
         shards: &mut Shards,
         source: Source,
         ask: Ask,
-        (token, mutation): (Token, &Mutation<'_>),
+        token: Token,
+        mutation: &Mutation<'_>,
     ) {
         // A message without a key can be answered by any shard.
         let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);

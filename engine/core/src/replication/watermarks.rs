@@ -35,6 +35,14 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which peers that have not answered are asked again.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
+/// The watermark of one shard's store.
+#[derive(Clone, Copy, Debug)]
+struct StoreWatermark {
+    shard: u16,
+    store: u64,
+    version: Version,
+}
+
 /// The marks of one of this core's shards.
 #[derive(Clone, Copy, Debug)]
 struct OwnWatermarks {
@@ -209,7 +217,7 @@ impl Replication {
             } else if *ask_at <= now.at {
                 *ask_at = now.at + ASK_EVERY;
                 for (node, shard) in open.iter() {
-                    let header = (*shard, store, Version::ZERO);
+                    let header = StoreWatermark { shard: *shard, store, version: Version::ZERO };
                     self.outputs.extend(ask(state, *node, AskKind::ReadWatermark, header));
                 }
             }
@@ -246,7 +254,7 @@ impl Replication {
                 own.told = own.durable;
                 tracing::debug!(own.shard, "peers are told what is on disk");
                 for node in &watermarks.hearers {
-                    let header = (own.shard, store, own.durable);
+                    let header = StoreWatermark { shard: own.shard, store, version: own.durable };
                     self.outputs.extend(ask(state, *node, AskKind::Mark, header));
                 }
             }
@@ -262,7 +270,8 @@ impl Replication {
     /// Handles a peer's mark, or its request for one.
     pub(super) fn on_mark(
         &mut self,
-        (from, link): (NodeId, LinkId),
+        from: NodeId,
+        link: LinkId,
         ask: Ask,
         mutation: &Mutation<'_>,
     ) {
@@ -290,7 +299,7 @@ fn ask(
     state: &ClusterState,
     node: NodeId,
     kind: AskKind,
-    (shard, store, version): (u16, u64, Version),
+    StoreWatermark { shard, store, version }: StoreWatermark,
 ) -> Option<ReplicationOutput> {
     let own = state.topology.by_node(state.own?)?;
     let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;

@@ -1,5 +1,6 @@
 //! A shard as a replica: it answers coordinators, those of its own node and of others.
 
+use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::replication::Context;
 use gridkv_cluster::wire::message::Ask;
 use gridkv_cluster::{HybridClock, Mutation, Token, Version};
@@ -54,7 +55,7 @@ impl Shard {
     /// [`Replicable::walk_versions`](gridkv_storage::Replicable::walk_versions).
     pub(crate) fn walk_versions(
         &self,
-        span: (Token, Token),
+        span: Stretch,
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {

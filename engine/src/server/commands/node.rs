@@ -223,7 +223,8 @@ pub(super) fn client_list(call: TaskCall) -> Task {
                 let line = describe(
                     &session.client,
                     &runtime.state,
-                    (session.memory_bytes(), session.unread_bytes()),
+                    session.memory_bytes(),
+                    session.unread_bytes(),
                 );
                 (session.client.id, line)
             };

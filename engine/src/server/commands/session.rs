@@ -112,8 +112,13 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 fn authenticate(client: &mut Client, state: &CoreState, user: &[u8], password: &[u8]) -> Result {
     let Some(found) = state.node.users.authenticate(user, password) else {
         let known = state.node.users.get(&text(user));
-        let who = (known.as_deref(), client.address.in_redis());
-        state.node.users.refusals.note(Denied::login(), "toplevel", who, state.now);
+        state.node.users.refusals.note(
+            Denied::login(),
+            "toplevel",
+            known.as_deref(),
+            client.address.in_redis(),
+            state.now,
+        );
         return Err(Failure::WrongPassword);
     };
     client.user = found;
@@ -202,7 +207,7 @@ pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
 /// `CLIENT INFO`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
-    let line = describe(call.client, call.state, (0, 0));
+    let line = describe(call.client, call.state, 0, 0);
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
 }
@@ -212,7 +217,8 @@ pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn describe(
     client: &Client,
     state: &CoreState,
-    (memory_bytes, unread_bytes): (usize, usize),
+    memory_bytes: usize,
+    unread_bytes: usize,
 ) -> String {
     let seconds = |then| state.now.saturating_duration_since(then).as_secs();
     let local = client.local_address.as_ref().map_or_else(String::new, ClientAddress::in_redis);

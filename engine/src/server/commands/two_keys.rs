@@ -41,7 +41,7 @@ type Task = Pin<Box<dyn Future<Output = Result>>>;
 pub(super) fn rename_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
-        let moved = move_in_steps(&call.handle, (source, target), RENAME).await?;
+        let moved = move_in_steps(&call.handle, source, target, RENAME).await?;
         reply_renamed(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
     })
 }
@@ -50,7 +50,7 @@ pub(super) fn rename_in_steps(call: TaskCall) -> Task {
 pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let (source, target) = (&call.arguments[1], &call.arguments[2]);
-        let moved = move_in_steps(&call.handle, (source, target), RENAME_IF_ABSENT).await?;
+        let moved = move_in_steps(&call.handle, source, target, RENAME_IF_ABSENT).await?;
         reply_renamed_if_absent(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
     })
 }
@@ -60,17 +60,13 @@ pub(super) fn copy_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
         let how = parse_copy(&words)?;
-        let moved = move_in_steps(&call.handle, (words[1], words[2]), how).await?;
+        let moved = move_in_steps(&call.handle, words[1], words[2], how).await?;
         call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
         Ok(())
     })
 }
 
-async fn move_in_steps(
-    handle: &Handle,
-    (source, target): (&[u8], &[u8]),
-    how: Move,
-) -> Result<Moved> {
+async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move) -> Result<Moved> {
     let Some(found) = handle.get_versioned(source).await? else { return Ok(Moved::NoSource) };
     let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
     let expiry = found.expires_at.map_or(Expiry::Never, Expiry::At);

@@ -38,8 +38,8 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::runtime::CoreState;
 use crate::runtime::latencies::{Begun, Held};
+use crate::runtime::{CoreState, Sizes};
 
 pub(crate) use self::client::{Client, ReplyMode};
 
@@ -162,7 +162,8 @@ impl Session {
     pub(super) fn new(
         client: Client,
         connection: ConnectionId,
-        (seal, now): (Option<Box<Seal>>, Instant),
+        seal: Option<Box<Seal>>,
+        now: Instant,
     ) -> Self {
         Self {
             client,
@@ -444,7 +445,11 @@ impl Session {
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
             state.latencies.end(request.len(), reply_bytes, has_failed);
-            state.note_sizes((request.len(), reply_bytes), &arguments, &self.client);
+            state.note_sizes(
+                Sizes { request_bytes: request.len(), reply_bytes },
+                &arguments,
+                &self.client,
+            );
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
                 state.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
@@ -573,8 +578,13 @@ impl Session {
     }
 
     fn note_refusal(&self, state: &CoreState, denied: Denied, context: &'static str) {
-        let who = (Some(&*self.client.user), self.client.address.in_redis());
-        state.node.users.refusals.note(denied, context, who, state.now);
+        state.node.users.refusals.note(
+            denied,
+            context,
+            Some(&*self.client.user),
+            self.client.address.in_redis(),
+            state.now,
+        );
     }
 
     fn is_mute(&self) -> bool {

@@ -153,7 +153,7 @@ impl Session {
             out: Rc::default(),
             pieces: Rc::default(),
         };
-        state.tasks.spawn(reply_slot, (urgency, command.name), call.reply_of(run));
+        state.tasks.spawn(reply_slot, urgency, command.name, call.reply_of(run));
     }
 
     /// Answers a wrong password, each time with a longer delay.
@@ -164,7 +164,7 @@ impl Session {
         let reply_slot = self.wait_alone(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
-        state.tasks.spawn(reply_slot, (Urgency::Client, "auth"), async move {
+        state.tasks.spawn(reply_slot, Urgency::Client, "auth", async move {
             pause(delay).await;
             vec![reply]
         });
@@ -222,8 +222,8 @@ impl Session {
         match state.core.run(header, arguments, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
             Some(Done { result, hold: None }) => {
-                if let Some(complete) = self.replies.deliver(sequence, result, &out) {
-                    state.complete(complete, &self.client);
+                if let Some((begun, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
+                    state.complete(begun, reply_bytes, &self.client);
                 }
             }
             Some(done) => state.core.answer_when_durable(reply_to, &done, &out),

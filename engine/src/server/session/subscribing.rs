@@ -34,8 +34,14 @@ impl Session {
             return self.refuse(state, &Failure::text(failure));
         }
         for name in &words[1..] {
-            let who = (self.client.id, self.connection, &*self.client.user);
-            if let Err(failure) = Feed::subscribe(state, who, name, are_patterns) {
+            if let Err(failure) = Feed::subscribe(
+                state,
+                self.client.id,
+                self.connection,
+                &*self.client.user,
+                name,
+                are_patterns,
+            ) {
                 return self.refuse(state, &failure);
             }
             let kind = if are_patterns { "psubscribe" } else { "subscribe" };

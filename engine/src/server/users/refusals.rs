@@ -68,14 +68,15 @@ impl Refusals {
         &self,
         denied: Denied,
         context: &'static str,
-        (user, client): (Option<&User>, String),
+        user: Option<&User>,
+        client: String,
         now: Instant,
     ) {
         self.counts[denied.reason as usize].fetch_add(1, Ordering::Relaxed);
         let user = user.map_or(UNKNOWN_USER, |user| &user.name);
         let mut known = self.known();
-        known.log(&denied, (user, &client), now);
-        known.keep(denied, context, (user, client));
+        known.log(&denied, user, &client, now);
+        known.keep(denied, context, user, client);
     }
 
     /// Logs the refusals that were only counted, once their second is over. Called at each tick.
@@ -111,7 +112,7 @@ impl Refusals {
 }
 
 impl RefusalLog {
-    fn log(&mut self, denied: &Denied, (user, client): (&str, &str), now: Instant) {
+    fn log(&mut self, denied: &Denied, user: &str, client: &str, now: Instant) {
         let (reason, object) = (denied.reason, &denied.object);
         if let Some(unlogged) = self.unlogged.get_mut(&(user.to_owned(), reason)) {
             unlogged.count += 1;
@@ -123,7 +124,7 @@ impl RefusalLog {
         tracing::warn!(user, reason = reason.name(), object, client, "refused");
     }
 
-    fn keep(&mut self, denied: Denied, context: &'static str, (user, client): (&str, String)) {
+    fn keep(&mut self, denied: Denied, context: &'static str, user: &str, client: String) {
         let now = crate::runtime::clock::wall_time().as_millis();
         let is_same =
             |it: &Refusal| it.denied == denied && it.context == context && it.user.as_str() == user;
@@ -157,8 +158,8 @@ mod tests {
         for number in 0..1_000 {
             let key = format!("{number}{}", "k".repeat(1_000));
             let denied = Denied::new(Reason::Key, key.as_bytes());
-            refusals.note(denied, "toplevel", (Some(&user), String::new()), now);
-            refusals.note(Denied::login(), "toplevel", (None, String::new()), now);
+            refusals.note(denied, "toplevel", Some(&user), String::new(), now);
+            refusals.note(Denied::login(), "toplevel", None, String::new(), now);
         }
         assert_eq!((refusals.count(Reason::Key), refusals.count(Reason::Login)), (1_000, 1_000));
         assert_eq!(unlogged(&refusals), [999, 999], "one line each");

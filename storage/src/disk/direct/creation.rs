@@ -28,6 +28,14 @@ const ZEROS_BYTES: u64 = 256 << 10;
 
 const _: () = assert!(ZEROS_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 
+/// A file to create, and whether it is filled with zeros.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewFile {
+    pub(super) file: FileId,
+    pub(super) bytes: u64,
+    pub(super) is_written: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Clear,
@@ -69,7 +77,7 @@ pub(super) struct Creation {
 
 impl Creation {
     pub(super) fn new(
-        (file, bytes, is_written): (FileId, u64, bool),
+        NewFile { file, bytes, is_written }: NewFile,
         directory: Rc<OwnedFd>,
         name: CString,
         is_direct: bool,
@@ -225,7 +233,7 @@ mod tests {
     fn creation(bytes: u64, is_written: bool) -> Creation {
         let directory = Rc::new(descriptor());
         Creation::new(
-            (FileId(1), bytes, is_written),
+            NewFile { file: FileId(1), bytes, is_written },
             directory,
             c"1.log".into(),
             true,

@@ -331,7 +331,8 @@ impl Index {
     /// until about `budget` were visited; always whole parts. Returns the next position; `None` at the end.
     pub(crate) fn walk(
         &self,
-        (from, to): (u64, u64),
+        from: u64,
+        to: u64,
         budget: usize,
         visit: &mut dyn FnMut(Ident, Indexed),
     ) -> Option<u64> {

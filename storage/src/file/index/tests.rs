@@ -117,7 +117,7 @@ fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Indexed>, budget: usize)
     let (mut seen, mut from) = (Vec::new(), Some(0));
     while let Some(position) = from {
         from =
-            index.walk((position, u64::MAX), budget, &mut |ident, known| seen.push((ident, known)));
+            index.walk(position, u64::MAX, budget, &mut |ident, known| seen.push((ident, known)));
         assert!(from.is_none_or(|next| next > position));
     }
     assert!(seen.iter().copied().eq(model.iter().map(|(ident, known)| (*ident, *known))));
@@ -169,7 +169,7 @@ fn keys_of_one_tag_cost_no_more() {
         assert!(index.trie.node_len_max() <= 4_096);
         let mut positions = Vec::new();
         let end =
-            index.walk((0, u64::MAX), usize::MAX, &mut |ident, _| positions.push(ident.position));
+            index.walk(0, u64::MAX, usize::MAX, &mut |ident, _| positions.push(ident.position));
         assert_eq!((end, positions.len()), (None, COUNT));
         assert!(positions.is_sorted());
     }
@@ -472,7 +472,7 @@ fn many_records_go_in_at_once() {
             );
         }
         let mut all = Vec::new();
-        index.walk((0, u64::MAX), usize::MAX, &mut |ident, known| all.push((ident, known)));
+        index.walk(0, u64::MAX, usize::MAX, &mut |ident, known| all.push((ident, known)));
         assert!(all.into_iter().eq(model.clone()));
         let places = |known: &Indexed| (known.place, known.version);
         live.sort_unstable_by_key(places);

@@ -1,5 +1,7 @@
 //! The scrub reads data that no client reads, and damaged records can be recovered.
 
+use gridkv_cluster::anti_entropy::Stretch;
+
 use super::damage::{Model, key, written};
 use super::kit::Rig;
 use super::*;
@@ -38,7 +40,7 @@ fn pass(rig: &mut Rig<SimulatedDisk>, time: Duration) {
 /// The versions that the store reports.
 fn versions(rig: &Rig<SimulatedDisk>) -> BTreeSet<(Token, Version)> {
     let mut found = BTreeSet::new();
-    let span = (rig.store.range.first(), rig.store.range.last());
+    let span = Stretch { first: rig.store.range.first(), last: rig.store.range.last() };
     let next = rig.store.walk_versions(span, usize::MAX, &mut |token, version| {
         found.insert((token, version));
     });

@@ -20,7 +20,7 @@ fn written() -> Vec<(Token, Version)> {
 fn ask(world: &mut World, question: &Question) -> AlignedVec {
     let asked = question.encode();
     let Mutation { key, value, .. } = mutation::access(&asked).expect("it was just encoded");
-    world.ask(1, (AskKind::Compare, 1), key, value, 1);
+    world.ask(1, AskKind::Compare, 1, key, value, 1);
     let Some((1, ReplyKind::Compared { is_whole: true }, Some(answer))) = world.settled().pop()
     else {
         panic!("there is an answer");
