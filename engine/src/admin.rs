@@ -232,7 +232,7 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
     }
 }
 
-/// Answers the one request of a connection. The door ends the connection when the request takes too long.
+/// Answers the one request of a connection. The listener ends the connection when the request takes too long.
 fn serve(
     mut stream: impl Read + Write,
     number: u64,

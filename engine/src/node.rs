@@ -49,7 +49,7 @@ pub(crate) struct Node {
     pub(crate) places: Places,
     /// Where clients connect, in the order of each data ring's listeners.
     pub(crate) client_listeners: Vec<ClientListener>,
-    /// The entrance for clients that use TLS.
+    /// The listener for clients that use TLS.
     pub(crate) tls_listener: Option<TlsListener>,
     pub(crate) started_at: Instant,
     /// Resident bytes of the process when all cores had started, without those of recovered

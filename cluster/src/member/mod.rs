@@ -4,7 +4,7 @@
 //! ```text
 //!   datagrams, exchanges ---> Swim -------- a newer epoch ------+
 //!                              ^                                v
-//!                              +--- epoch, addresses ---- Agreement <--- requests, answers, wishes
+//!                              +--- epoch, addresses ---- Agreement <--- requests, answers, change requests
 //!                              |                                |
 //!                              +------------> ClusterState <-----------+
 //! ```
@@ -169,7 +169,7 @@ pub enum MemberOutput {
     Forgotten(MemberId),
     /// Another process with this node's identity runs at this address, and it started before this one.
     Conflict(SocketAddr),
-    /// The result of a wish.
+    /// The result of a change request.
     Done(Tag, Result<Epoch, Failure>),
     /// The member at this address does not admit this node. Reported when the reason changes.
     Rejected(SocketAddr, Refusal),

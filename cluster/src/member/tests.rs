@@ -517,7 +517,7 @@ fn topology_is_shown_only_when_durable() {
     assert_eq!(epoch(member), before.map(|epoch| epoch + 1));
 }
 
-/// A vote or a wish to join counts for the node that has proven itself, whoever the message names.
+/// A vote or a change request to join counts for the node that has proven itself, whoever the message names.
 #[test]
 fn requests_in_anothers_name_are_refused() {
     let mut net = Net::three();

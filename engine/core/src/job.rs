@@ -210,7 +210,7 @@ pub fn repeatable<T: Send + 'static>(
     repeatable_about(JobHeader::NOTHING, None, work, Copies::default())
 }
 
-/// Like [`repeatable`], with a key: if the key has copies on other nodes, the job runs on a stage.
+/// Like [`repeatable`], with a key: if the key has copies on other nodes, the job runs as a dry run.
 pub fn repeatable_about<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,

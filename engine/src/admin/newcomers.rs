@@ -23,11 +23,11 @@ const LISTENER: u64 = u64::MAX;
 /// Most events taken in at a time.
 const EVENT_COUNT_MAX: usize = 64;
 
-/// A connection that the door has let in.
+/// A connection that the listener has let in.
 pub(super) struct Newcomer {
     pub(super) stream: TcpStream,
     pub(super) client: SocketAddr,
-    /// Its number at the door.
+    /// Its number at the listener.
     pub(super) number: u64,
 }
 
@@ -100,7 +100,7 @@ impl Newcomers {
                 Arrived::Part if !flags.intersects(end) => continue,
                 Arrived::Part | Arrived::End => &mut settled.gone,
             };
-            // The door has the same socket, so closing it here would not end the watch.
+            // The listener has the same socket, so closing it here would not end the watch.
             epoll::delete(&self.epoll, &newcomer.stream)?;
             others.extend(self.waiting.remove(&number));
         }

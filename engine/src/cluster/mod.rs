@@ -7,15 +7,14 @@
 //!        +------------- what holds now ------------------+
 //! ```
 //!
-//! - [`machine`]: the part of a core that handles keys, without I/O
-//! - [`replicas`]: carries out the machine's outputs
+//! - [`replicas`]: carries out the outputs of [`gridkv_core::replication`]
 //! - [`links`], [`link`], [`batches`], [`traffic`]: connections to peers, and their data; [`transport`]: what carries
 //!   them; [`link_log`]: what the log says of them;
 //!   [`peers`]: what they have carried
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
 //!   found; [`state_writer`]: writes promises to disk before they are sent
-//! - [`redis_view`]: the cluster as Redis' clients see it; [`family`]: finds out which of them ask for that
+//! - [`redis_view`]: the cluster as Redis' clients see it
 //! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
 //! - [`spans`]: traced operations in the log, and for OpenTelemetry
 //! - [`calls`]: other calls between nodes; [`reports`]: what members say of themselves

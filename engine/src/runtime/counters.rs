@@ -14,7 +14,7 @@ pub(crate) struct Counters {
     pub(crate) input_bytes: u64,
     pub(crate) output_bytes: u64,
     pub(crate) protocol_errors: u64,
-    /// Blocks of several keys that did not run atomically.
+    /// Transactions of several keys that did not run atomically.
     pub(crate) unisolated: u64,
     pub(crate) output_disconnects: u64,
     /// Clients that were closed before they had logged in.

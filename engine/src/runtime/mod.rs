@@ -275,9 +275,9 @@ pub(crate) struct Snapshot {
     pub(crate) longest: Longest,
 }
 
-/// One core's world and its connections.
+/// One core's state and its connections.
 pub(crate) struct Runtime {
-    // Dropped before the stores in the world: the kernel must release their memory before it is
+    // Dropped before the stores in the state: the kernel must release their memory before it is
     // freed.
     pub(crate) server: Server,
     pub(crate) state: CoreState,

@@ -23,7 +23,7 @@ use crate::tls::{Files, NameKind};
 /// Time limit for the handshake.
 pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
 
-/// The entrance for clients that use TLS.
+/// The listener for clients that use TLS.
 #[derive(Debug)]
 pub(crate) struct TlsListener {
     identity: Identity,

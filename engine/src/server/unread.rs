@@ -48,7 +48,7 @@ impl Server {
         }
     }
 
-    /// Serves connections again that have waited for room in the links, or for parked work.
+    /// Serves connections again that have waited for room in the links, or for waiting work.
     pub(crate) fn wake_stalled(&mut self, state: &mut CoreState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };

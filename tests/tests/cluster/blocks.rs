@@ -1,4 +1,4 @@
-//! Blocks and scripts with keys that have copies on several nodes. A block changes a single key in one step, and
+//! Blocks and scripts with keys that have copies on several nodes. A transaction changes a single key in one step, and
 //! several keys in several steps; the replies never claim otherwise.
 
 use gridkv_core::resp::Value;

@@ -69,7 +69,7 @@ fn transaction_is_isolated() {
     }
 }
 
-/// Nobody sees a part of a block that waits for the disk.
+/// Nobody sees a part of a transaction that waits for the disk.
 #[test]
 fn transaction_waiting_for_disk_is_isolated() {
     let place = tempfile::tempdir().unwrap();
@@ -162,7 +162,7 @@ fn blocks_that_are_never_run_cost_bounded_amount() {
     assert_eq!(queued_count, 10);
     let aborted = "EXECABORT Transaction discarded because of previous errors.";
     assert_eq!(client.ask_error("EXEC"), aborted);
-    // Another client disconnects in the middle of a block.
+    // Another client disconnects in the middle of a transaction.
     let mut other = node.connect();
     assert_eq!(other.ask("MULTI"), ok());
     assert_eq!(other.call(&["SET", "key", &value]), Value::Simple(b"QUEUED".to_vec()));
@@ -266,7 +266,7 @@ fn queued_blocks_of_tenants_have_shares() {
     node.stop();
 }
 
-/// Each block adds one to both keys, which a flush removes together. So both are always equal.
+/// Each transaction adds one to both keys, which a flush removes together. So both are always equal.
 #[test]
 fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;

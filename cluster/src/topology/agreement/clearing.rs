@@ -1,8 +1,8 @@
-//! Removals of everything that are decided, and whose wishes still wait for their results.
+//! Removals of everything that are decided, and whose change requests still wait for their results.
 //!
 //! A member that was silent when the others decided takes writes until it hears of the removal. For its sake the
 //! removal lies ahead of the clocks ([`Proposal::press`](super::proposal::Proposal::press)), so that a write which
-//! that member takes a moment later would be removed, too. The wish is over once no clock can give a version
+//! that member takes a moment later would be removed, too. The change request is over once no clock can give a version
 //! that is removed: whatever begins after the result, on any node, stays.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::model::Timestamp;
 use crate::time::Instant;
 use crate::topology::{Epoch, Refusal};
 
-/// A wish that everything be removed, which is fulfilled.
+/// A change request that everything be removed, which is fulfilled.
 pub(super) struct Clearing {
     change_request: ChangeRequest,
     epoch: Epoch,
@@ -23,7 +23,7 @@ pub(super) struct Clearing {
 }
 
 impl Agreement {
-    /// Ends the wishes that an attempt has fulfilled: at once, or when all clocks have passed what it removes.
+    /// Ends the change requests that an attempt has fulfilled: at once, or when all clocks have passed what it removes.
     pub(super) fn fulfil(
         &mut self,
         now: Instant,
@@ -42,12 +42,12 @@ impl Agreement {
         self.end_clearings(now);
     }
 
-    /// Time at which the next of these wishes may be over.
+    /// Time at which the next of these change requests may be over.
     pub(super) fn clearing_at(&self) -> Option<Instant> {
         self.clearings.iter().map(|clearing| clearing.look_at).min()
     }
 
-    /// Ends the wishes whose removal all clocks have passed.
+    /// Ends the change requests whose removal all clocks have passed.
     pub(super) fn end_clearings(&mut self, now: Instant) {
         let drift_max = self.own.drift_max;
         for clearing in std::mem::take(&mut self.clearings) {

@@ -2,7 +2,7 @@
 //! member proposes them together.
 //!
 //! A member that has filled slots tells one voter, the same as all others do, and also keeps the
-//! change as a wish. If that voter is gone, the member proposes the change itself.
+//! change as a change request. If that voter is gone, the member proposes the change itself.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -74,7 +74,7 @@ impl Agreement {
         news
     }
 
-    /// Pause before the first wish is proposed when no attempt is under way: it leaves time for
+    /// Pause before the first change request is proposed when no attempt is under way: it leaves time for
     /// more filled slots, or for the member that was told.
     pub(super) fn pause(&self) -> Duration {
         let Some(Change::Fill(filled)) =

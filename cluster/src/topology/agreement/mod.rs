@@ -39,7 +39,7 @@
 //!
 //! - [`AgreementOutput::Keep`] comes before every answer that depends on it.
 //! - A topology is current only if it was decided.
-//! - A wish is refused only if it will never take effect. Once votes for it were requested, its
+//! - A change request is refused only if it will never take effect. Once votes for it were requested, its
 //!   result is unknown until a topology is decided for that epoch.
 
 #![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
@@ -166,7 +166,7 @@ pub struct Agreement {
     press_at: Option<Instant>,
     requested: VecDeque<ChangeRequest>,
     clearings: Vec<Clearing>,
-    /// Time of the next attempt for the first wish.
+    /// Time of the next attempt for the first change request.
     retry_at: Option<Instant>,
     /// End of the pause in favour of another member's attempt, unless its result is known earlier.
     gives_way_until: Option<Instant>,
@@ -603,7 +603,7 @@ impl Agreement {
         self.ask_at = self.must_join().then_some(now + ASK);
         let requested = std::mem::take(&mut self.requested);
         let has_removed = before.is_some_and(|it| it.cleared() < topology.cleared());
-        // A node that joined and has left since must not be admitted again by an old wish: it asks
+        // A node that joined and has left since must not be admitted again by an old change request: it asks
         // again itself.
         let may_be_over = |change_request: &ChangeRequest| {
             let id = change_request.change.newcomer().filter(|_| change_request.tag.is_none());
@@ -614,8 +614,8 @@ impl Agreement {
         for change_request in
             requested.into_iter().filter(|change_request| !may_be_over(change_request))
         {
-            // Votes for the wish ended with their epoch. Those for a removal may have led to this
-            // topology, so that everything was removed, but not as this wish wanted.
+            // Votes for the change request ended with their epoch. Those for a removal may have led to this
+            // topology, so that everything was removed, but not as this change request wanted.
             let is_removal = matches!(change_request.change, Change::Clear(..));
             let is_voted_on = change_request.is_voted_on && is_removal && has_removed;
             let change_request = ChangeRequest { is_voted_on, ..change_request };

@@ -58,7 +58,7 @@ pub(super) struct Proposal {
     pub(super) drift_max: Duration,
     /// True when members were silent whose clocks the removal has to cover.
     pub(super) is_pressed: bool,
-    /// Number of wishes at the start of the attempt, the one that it is for included.
+    /// Number of change requests at the start of the attempt, the one that it is for included.
     pub(super) requested_count: usize,
     promises: BTreeMap<NodeId, Promise>,
     accepted: Vec<NodeId>,

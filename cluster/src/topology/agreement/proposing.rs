@@ -24,7 +24,7 @@ pub(super) struct ChangeOptions {
 }
 
 impl ChangeRequest {
-    /// The change to propose for the wish, and the topology after it. A removal always goes above the
+    /// The change to propose for the change request, and the topology after it. A removal always goes above the
     /// last one, since it also has to remove the writes after that.
     pub(super) fn after(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
         let change = match self.change {
@@ -68,7 +68,7 @@ impl Agreement {
         }
     }
 
-    /// Starts an attempt for the first wish, or to complete a change that was accepted here.
+    /// Starts an attempt for the first change request, or to complete a change that was accepted here.
     pub(super) fn propose(&mut self, now: Instant) {
         if let Some(until) = self.gives_way_until.filter(|until| *until > now) {
             self.retry_at = Some(until);
@@ -121,7 +121,7 @@ impl Agreement {
         }
     }
 
-    /// Lets the wishes of a node that is no member wait until it is one, or until their time is up.
+    /// Lets the change requests of a node that is no member wait until it is one, or until their time is up.
     fn wait_for_membership(&mut self, now: Instant) {
         while self.requested.front().is_some_and(|it| it.until <= now) {
             let change_request = self.requested.pop_front().expect("a change is requested");
@@ -141,7 +141,7 @@ impl Agreement {
         self.on_progress(now, progress);
     }
 
-    /// Notes that votes for the first wish are requested, if the attempt is for it.
+    /// Notes that votes for the first change request are requested, if the attempt is for it.
     fn note_vote(&mut self) {
         let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
         if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
@@ -209,8 +209,8 @@ impl Agreement {
         }
     }
 
-    /// Removes the wishes that an attempt has fulfilled. A removal of everything fulfils all such
-    /// wishes that came before members were asked to stop writes: many clients that ask at once
+    /// Removes the change requests that an attempt has fulfilled. A removal of everything fulfils all such
+    /// change requests that came before members were asked to stop writes: many clients that ask at once
     /// cost one epoch, not one each.
     fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
         if !proposal.is_own {
@@ -255,7 +255,7 @@ impl Agreement {
         self.outputs.append(&mut tells);
     }
 
-    /// Ends the attempt. The wish is tried again until its time is up.
+    /// Ends the attempt. The change request is tried again until its time is up.
     pub(super) fn give_up(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
         let is_late = self.requested.front().is_some_and(|it| it.until <= now);

@@ -19,7 +19,7 @@ fn next(agreement: &mut Agreement, now: &mut Instant) -> Vec<AgreementOutput> {
     outputs(agreement)
 }
 
-/// The change to propose for a wish, and the topology after it.
+/// The change to propose for a change request, and the topology after it.
 fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
     let change = change.clone();
     let (tag, until) = (None, Instant::ZERO);
@@ -487,7 +487,7 @@ fn mismatched_changes_fetch_the_whole_topology() {
     assert_eq!(agreement.current(), Some(&base));
 }
 
-/// The node joined by another member's proposal, and left before this member's own wish to admit it
+/// The node joined by another member's proposal, and left before this member's own change request to admit it
 /// was proposed.
 #[test]
 fn stale_join_readmits_no_departed_member() {
@@ -515,7 +515,7 @@ fn stale_join_readmits_no_departed_member() {
     assert_eq!(net.node(1).current(), Some(&base));
 }
 
-/// The wishes of an agreement, in order.
+/// The change requests of an agreement, in order.
 fn wanted(agreement: &Agreement) -> Vec<&Change> {
     agreement.requested.iter().map(|change_request| &change_request.change).collect()
 }

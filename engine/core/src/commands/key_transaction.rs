@@ -14,13 +14,13 @@ use crate::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// The replicas of a key agree on a block as one change, which its core finds out in one step.
+/// The replicas of a key agree on a transaction as one change, which its core finds out in one step.
 const KEY_BLOCK_MAX: Duration = Duration::from_millis(50);
 
-/// Comes before the user whose rights the scripts of a block have.
+/// Comes before the user whose rights the scripts of a transaction have.
 const RIGHTS: &[u8] = b"rights";
 
-/// Encodes a block on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
+/// Encodes a transaction on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
 /// then each request after the number of its words; or 0 and its reply, if that is known.
 pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
     let version = match block.watches.first() {
@@ -35,7 +35,7 @@ pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
     let mut words: Vec<Vec<u8>> = first.into();
     words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
     if block.has_scripts() && !user.is_free() {
-        // A node that does not know this word refuses the block.
+        // A node that does not know this word refuses the transaction.
         words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
     }
     for index in 0..block.request_count() {
@@ -64,7 +64,7 @@ fn parse_watched(word: &[u8]) -> Result<Option<Option<Version>>> {
     Ok(Some(Some(Version { timestamp: Timestamp(timestamp), node: NodeId(node) })))
 }
 
-/// Takes the user off the front of a block's requests, if it is there.
+/// Takes the user off the front of a transaction's requests, if it is there.
 fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
@@ -114,7 +114,7 @@ enum QueuedRequest<'w> {
     Run(&'static Command, &'w [&'w [u8]]),
 }
 
-/// Parses the requests of a block, which must all use `key`.
+/// Parses the requests of a transaction, which must all use `key`.
 fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<QueuedRequest<'w>>> {
     let mut requests = Vec::new();
     while let Some((count, rest)) = words.split_first() {

@@ -16,7 +16,7 @@ use crate::shard::dry_run::Saved;
 use crate::shard::{Key, Shard};
 use crate::shards::Shards;
 
-/// Length of replies in bytes beyond which a block, or a script's request, reads no further values. A few words can name
+/// Length of replies in bytes beyond which a transaction, or a script's request, reads no further values. A few words can name
 /// a long value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
@@ -31,7 +31,7 @@ pub trait Rights: std::fmt::Debug + Send + Sync {
     fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
 }
 
-/// The shards on which a block runs.
+/// The shards on which a transaction runs.
 enum Place<'s> {
     /// All of its keys belong to one core.
     Core(&'s mut Shards),
@@ -39,7 +39,7 @@ enum Place<'s> {
     Shard(&'s mut Shard),
 }
 
-/// The place where a block runs, and what the script that is running may do.
+/// The place where a transaction runs, and what the script that is running may do.
 pub struct TransactionScope<'s> {
     place: Place<'s>,
     /// `None` for all rights.
@@ -122,7 +122,7 @@ impl<'s> TransactionScope<'s> {
         result
     }
 
-    /// Whether the turn has taken enough work, and the rest of the block can wait for a later one.
+    /// Whether the turn has taken enough work, and the rest of the transaction can wait for a later one.
     pub(crate) fn must_pause(&self) -> bool {
         self.may_pause && self.script.is_none() && self.effort().is_spent()
     }
@@ -195,11 +195,11 @@ impl<'s> TransactionScope<'s> {
     }
 }
 
-/// Runs one request of a block, and appends its reply, which may be an error, to `out`.
+/// Runs one request of a transaction, and appends its reply, which may be an error, to `out`.
 ///
 /// # Errors
 ///
-/// [`Error::Busy`] if the block has to be run again.
+/// [`Error::Busy`] if the transaction has to be run again.
 pub(crate) fn run_request(
     command: &'static Command,
     words: &[&[u8]],

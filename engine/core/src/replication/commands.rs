@@ -1,4 +1,4 @@
-//! Clients' commands in a cluster: each runs on its staged shard, and its reads and writes become
+//! Clients' commands in a cluster: each runs as a dry run, and its reads and writes become
 //! an operation of the core's coordinator.
 //!
 //! | the command | becomes |
@@ -55,7 +55,7 @@ pub(crate) struct Incoming {
     pub(super) stays: bool,
 }
 
-/// Work that runs on a staged shard.
+/// Work that runs as a dry run.
 pub(super) enum Runner {
     Request { request: Box<Request>, part: Part, out: Vec<u8> },
     Job(Box<dyn Job>),
@@ -147,7 +147,7 @@ impl Runner {
         }
     }
 
-    /// Runs the work on its shard, staged.
+    /// Runs the work on its shard, as a dry run.
     fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
         shards.of(token).begin_dry_run(dry_run);
@@ -326,7 +326,7 @@ impl Replication {
         }
     }
 
-    /// Sends the reply to the asker.
+    /// Sends the reply to its sender.
     pub(super) fn reply(
         &mut self,
         reply_to: ReplyTo,

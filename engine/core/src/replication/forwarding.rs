@@ -423,7 +423,7 @@ impl Replication {
         has_ended || new_count > 0
     }
 
-    /// Sends another node's reply to the asker.
+    /// Sends another node's reply to its sender.
     fn end_elsewhere(
         &mut self,
         runner: Runner,

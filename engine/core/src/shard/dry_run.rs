@@ -1,8 +1,8 @@
-//! Staging: a command is run to find out what it would do, on a record from the cluster, and its
+//! Dry runs: a command is run to find out what it would do, on a record from the cluster, and its
 //! write is kept for the replicas.
 //!
-//! In a cluster a command runs on its shard as it does on a single node, but the shard is *staged*:
-//! it reads the staged record, and its write is kept. A command that reads before the record is
+//! In a cluster a command runs on its shard as it does on a single node, but the shard has an overlay:
+//! it reads the known record, and its write is kept. A command that reads before the record is
 //! known fails with [`Error::Busy`], like one whose value is on disk; it is run again when the
 //! cluster has sent the record. Its write is archived here, once.
 
@@ -13,7 +13,7 @@ use gridkv_storage::Record;
 use super::{Key, Overlay, Shard};
 use crate::error::Error;
 
-/// The effect of a staged command.
+/// The effect of a dry run.
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
     /// None, except perhaps a read of the known record.
@@ -29,11 +29,11 @@ pub(crate) enum Saved {
     Nothing,
     /// A copy.
     DryRun(Effect),
-    /// A mark in the block.
+    /// A mark in the transaction.
     WriteSet(usize),
 }
 
-/// The stage of one command.
+/// The dry run of one command.
 #[derive(Debug)]
 pub(crate) struct DryRun {
     /// The record from the cluster; `None` if it was not requested yet.
@@ -83,16 +83,16 @@ impl DryRun {
 }
 
 impl Shard {
-    /// Stages the next command.
+    /// Makes the next command a dry run.
     pub(crate) fn begin_dry_run(&mut self, dry_run: DryRun) {
         assert!(self.overlay.is_none(), "one command at a time");
         self.overlay = Some(Overlay::DryRun(Box::new(dry_run)));
     }
 
-    /// Ends the stage, and returns the effect of the command.
+    /// Ends the dry run, and returns the effect of the command.
     pub(crate) fn end_dry_run(&mut self) -> Effect {
         let Some(Overlay::DryRun(dry_run)) = self.overlay.take() else {
-            unreachable!("a command was staged")
+            unreachable!("a dry run was begun")
         };
         // The command has waited for nothing in the store.
         self.forget_wait();

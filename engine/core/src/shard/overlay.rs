@@ -1,8 +1,8 @@
 //! Several writes as one: commands run one after the other, each sees the writes of those before it, and
 //! all writes are applied at once, or none.
 //!
-//! While a block is open its writes are kept aside; all other keys are read from the store. So a command that
-//! has to wait for the disk leaves nothing behind, and the whole block is run again.
+//! While a transaction is open its writes are kept aside; all other keys are read from the store. So a command that
+//! has to wait for the disk leaves nothing behind, and the whole transaction is run again.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ pub struct Written {
     pub expires_at: Option<WallTime>,
 }
 
-/// The writes of a block to one shard.
+/// The writes of a transaction to one shard.
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     writes: BTreeMap<Vec<u8>, Write>,
@@ -45,7 +45,7 @@ pub(crate) struct WriteSet {
 
 #[derive(Debug)]
 struct Write {
-    /// Whether the block wrote it, rather than read it.
+    /// Whether the transaction wrote it, rather than read it.
     is_new: bool,
     token: Token,
     /// `None` deletes.
@@ -55,7 +55,7 @@ struct Write {
 }
 
 impl WriteSet {
-    /// A block that has read these records.
+    /// A transaction that has read these records.
     pub(crate) fn of(found: impl IntoIterator<Item = KeyRecord>) -> Self {
         let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
@@ -103,7 +103,7 @@ impl WriteSet {
         self.keep();
     }
 
-    /// Whether the block has written the key.
+    /// Whether the transaction has written the key.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         self.writes.contains_key(key)
     }
@@ -139,7 +139,7 @@ impl WriteSet {
 }
 
 impl Shard {
-    /// Runs `work` on a block that was begun before, and leaves it unwritten.
+    /// Runs `work` on a transaction that was begun before, and leaves it unwritten.
     pub(crate) fn with_block<T>(
         &mut self,
         writes: &mut WriteSet,
@@ -227,11 +227,11 @@ impl Shard {
         self.resume_write_set(WriteSet::default());
     }
 
-    /// Checks that the writes of the block can be applied now.
+    /// Checks that the writes of the transaction can be applied now.
     ///
     /// # Errors
     ///
-    /// As [`Shard::write`]; [`Error::Busy`] if the block must be run again.
+    /// As [`Shard::write`]; [`Error::Busy`] if the transaction must be run again.
     pub(crate) fn admit_write_set(&mut self) -> Result<(), Error> {
         let writes = self.suspend_write_set();
         let admitted = self.admit(&writes.mutations());
@@ -239,7 +239,7 @@ impl Shard {
         admitted
     }
 
-    /// Applies the writes of the block, which were just admitted, or drops them.
+    /// Applies the writes of the transaction, which were just admitted, or drops them.
     pub(crate) fn close_write_set(&mut self, applies: bool) {
         let writes = self.suspend_write_set();
         if applies {

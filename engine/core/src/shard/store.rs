@@ -395,7 +395,7 @@ impl Shard {
     }
 
     pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
-        // A block may have brought in the record of another shard, without what the store knows beside it.
+        // A transaction may have brought in the record of another shard, without what the store knows beside it.
         let is_own = self.range.contains(key.token);
         is_own.then(|| self.replicated.store().idle_time(key.token, key.bytes, self.now)).flatten()
     }

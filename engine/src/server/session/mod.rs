@@ -147,7 +147,7 @@ pub(crate) struct Session {
     pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
     piecewise: Option<Box<Piecewise>>,
-    /// The remaining requests of a block, and whether one of these is being served.
+    /// The remaining requests of a transaction, and whether one of these is being served.
     steps: Option<Steps>,
     is_in_steps: bool,
     reads: Reads,
@@ -200,7 +200,7 @@ impl Session {
     pub(super) fn advance(&mut self, state: &mut CoreState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
-            // The remaining requests of a block come before newer input.
+            // The remaining requests of a transaction come before newer input.
             if let Some(mut steps) = self.steps.take() {
                 self.is_in_steps = true;
                 let level = std::mem::replace(&mut self.client.level, steps.level);

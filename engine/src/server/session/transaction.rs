@@ -1,4 +1,4 @@
-//! Queues requests between MULTI and EXEC, and runs blocks.
+//! Queues requests between MULTI and EXEC, and runs transactions.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::runtime::CoreState;
 use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{is_run_within, may_be_queued};
 
-/// Requests of a block that runs in steps, each begun when the one before it is answered.
+/// Requests of a transaction that runs in steps, each begun when the one before it is answered.
 pub(super) struct Steps {
     /// The requests in the form in which a client sends them.
     pub(super) bytes: Vec<u8>,
@@ -223,7 +223,7 @@ impl Session {
         }
     }
 
-    /// Runs a block in a cluster, or one with a command of several steps: as one change if it has only one key,
+    /// Runs a transaction in a cluster, or one with a command of several steps: as one change if it has only one key,
     /// otherwise request by request.
     fn run_apart(&mut self, state: &mut CoreState, block: Transaction) {
         if state.is_replicated()
@@ -254,7 +254,7 @@ impl Session {
         self.refuse(state, &Failure::text(text));
     }
 
-    /// Runs a block on one key as one change of the key.
+    /// Runs a transaction on one key as one change of the key.
     fn run_as_change(&mut self, state: &mut CoreState, mut block: Transaction, key: &[u8]) {
         self.run_keyless(state, &mut block);
         let words = words_of(&block, key, &self.client.user);
@@ -266,7 +266,7 @@ impl Session {
     }
 }
 
-/// The only key of a block, if there is just one. A watched key must be the same.
+/// The only key of a transaction, if there is just one. A watched key must be the same.
 fn only_key(block: &Transaction) -> Option<&[u8]> {
     if !block.is_multi_key() {
         return None;

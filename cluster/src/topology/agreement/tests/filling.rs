@@ -108,7 +108,7 @@ fn slots_move_although_the_gatherer_is_gone() {
     epochs_of_filling(&mut net);
 }
 
-/// Otherwise no member would hear of them: the wish ends with the change that was voted on.
+/// Otherwise no member would hear of them: the change request ends with the change that was voted on.
 #[test]
 fn fill_during_an_attempt_is_another_request() {
     let (mut agreement, filling) = second_of_two_that_fill();

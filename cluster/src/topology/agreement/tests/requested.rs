@@ -1,4 +1,4 @@
-//! The results of wishes.
+//! The results of change requests.
 
 use super::net::{Net, Packet, Sent};
 use super::*;
@@ -26,7 +26,7 @@ fn voted_request_times_out_as_unknown() {
     assert!((2..=3).all(|number| net.node(number).current() == Some(current)));
 }
 
-/// A wish that nobody was asked to vote on is refused.
+/// A change request that nobody was asked to vote on is refused.
 #[test]
 fn unvoted_request_is_refused() {
     let mut net = Net::of(3);
@@ -40,7 +40,7 @@ fn unvoted_request_is_refused() {
     assert_eq!(net.node(2).current().map(|it| it.cleared_timestamp), Some(0));
 }
 
-/// One epoch serves all removals wanted before members stop taking writes; a later wish also has to
+/// One epoch serves all removals wanted before members stop taking writes; a later change request also has to
 /// remove the writes since.
 #[test]
 fn concurrent_flushes_are_served_together() {
@@ -48,7 +48,7 @@ fn concurrent_flushes_are_served_together() {
     for number in 1..=20 {
         net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
     }
-    // When the first attempt began, there was only one wish. Votes for the others are under way:
+    // When the first attempt began, there was only one change request. Votes for the others are under way:
     let is_second = |sent: &Sent| matches!(&sent.packet, Packet::Request(_, Request::Accept { base, .. }) if base.epoch == 4);
     net.deliver_until(is_second);
     net.handle(1, Input::ChangeRequest(Tag(21), Change::Clear(21, 1)));
@@ -105,7 +105,7 @@ fn own_change_is_requested_once() {
     assert_eq!(wanted(&agreement), [&one, &other]);
 }
 
-/// A vote ends when another change is decided for its epoch: if the wish then finds no majority for
+/// A vote ends when another change is decided for its epoch: if the change request then finds no majority for
 /// its next attempt, it is refused.
 #[test]
 fn vote_ends_with_the_epoch_it_was_about() {
@@ -130,7 +130,7 @@ fn vote_ends_with_the_epoch_it_was_about() {
     }
 }
 
-/// A wish of a node that is no member is refused in time.
+/// A change request of a node that is no member is refused in time.
 #[test]
 fn nonmembers_request_is_refused_in_time() {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();

@@ -80,7 +80,7 @@ fn attempt_ends_only_by_a_later_ballot() {
     assert!(agreement.proposal.is_none());
 }
 
-/// The members may have removed everything for this wish, but not as it wanted.
+/// The members may have removed everything for this change request, but not as it wanted.
 #[test]
 fn superseded_flush_is_unknown() {
     let (mut agreement, base, ballot) = proposer(WallTime::EPOCH);
