@@ -1,0 +1,158 @@
+#!/usr/bin/env python3
+"""What transactions, reads of several keys and scripts cost, beside Valkey or Redis.
+
+    bench/transactions.py DIR GRIDKV PEER     # a directory on the disk to measure, and two programs
+
+The servers take turns. Processor time is that of all their threads, in microseconds for one transaction or call: medians
+of five rounds, and in brackets the median of the ratios to the peer. Then two large transactions are timed.
+"""
+import contextlib
+import hashlib
+import os
+import pathlib
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from statistics import median
+
+ROUNDS, SECONDS, KEY_COUNT = 5, 0.5, 20_000
+RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
+LIMIT = """local count = redis.call('incr', KEYS[1])
+if count == 1 then redis.call('pexpire', KEYS[1], ARGV[1]) end
+return count <= tonumber(ARGV[2]) and 1 or 0"""
+VALUE, OK, QUEUED = "v" * 64, b"+OK\r\n", b"+QUEUED\r\n"
+
+
+def bulk(word):
+    return f"${len(str(word))}\r\n{word}\r\n".encode()
+
+
+def encode(*words):
+    return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
+
+
+# An exchange is a request with the reply that it must get.
+def pipeline(exchanges):
+    return tuple(map(b"".join, zip(*exchanges)))
+
+
+def multi(exchanges):
+    (requests, replies), count = pipeline(exchanges), len(exchanges)
+    return encode("MULTI") + requests + encode("EXEC"), OK + QUEUED * count + b"*%d\r\n" % count + replies
+
+
+def digest(script):
+    return hashlib.sha1(script.encode()).hexdigest()
+
+
+def evalsha(script, *words):
+    return encode("EVALSHA", digest(script), 1, *words), b":1\r\n"
+
+
+def ten_keys(number):
+    return [f"key:{(number * 7919 + index * 101) % KEY_COUNT}" for index in range(10)]
+
+
+WORKLOADS = {
+    "MULTI of 10 SETs": lambda n: multi([(encode("SET", key, VALUE), OK) for key in ten_keys(n)]),
+    "MGET of 10 keys": lambda n: (encode("MGET", *ten_keys(n)), b"*10\r\n" + bulk(VALUE) * 10),
+    "SET NX, and release by EVALSHA": lambda n: pipeline(
+        [(encode("SET", f"lock:{n}", n, "NX"), OK), evalsha(RELEASE, f"lock:{n}", n)]),
+    "rate limiter by EVALSHA": lambda n: evalsha(LIMIT, f"rate:{n}", 60_000, 10**9),
+}
+
+
+def expect(connection, reply):
+    while reply:
+        found = connection.recv(len(reply))
+        if not found or not reply.startswith(found):
+            sys.exit(f"expected {reply[:80]}, found {found[:80]}")
+        reply = reply[len(found):]
+
+
+class Server(contextlib.AbstractContextManager):
+    def __init__(self, command):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.address = free.getsockname()
+        words = [word.replace("{port}", str(self.address[1])) for word in command]
+        self.process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        while self.process.poll() is None:
+            with contextlib.suppress(OSError), socket.create_connection(self.address) as connection:
+                connection.sendall(encode("DBSIZE"))
+                if connection.recv(64).startswith(b":"):
+                    return
+            time.sleep(0.05)
+        sys.exit(f"{' '.join(words)} has ended")
+
+    def __exit__(self, *_):
+        self.process.terminate()
+        self.process.wait()
+
+    def cpu_us(self):
+        threads = pathlib.Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
+        return sum(int(it.read_text().split()[0]) for it in threads) / 1e3
+
+    def milliseconds(self, exchange):
+        with socket.create_connection(self.address) as connection:
+            began = time.monotonic()
+            connection.sendall(exchange[0])
+            expect(connection, exchange[1])
+            return (time.monotonic() - began) * 1e3
+
+    def load(self):
+        self.milliseconds(pipeline([(encode("SET", f"key:{n}", VALUE), OK) for n in range(KEY_COUNT)]))
+        self.milliseconds(pipeline([(encode("SCRIPT", "LOAD", it), bulk(digest(it))) for it in (RELEASE, LIMIT)]))
+
+    def cost(self, exchanges, connection_count):
+        connections = [socket.create_connection(self.address) for _ in range(connection_count)]
+        done, before, end = 0, self.cpu_us(), time.monotonic() + SECONDS
+        while time.monotonic() < end:
+            for at, connection in enumerate(connections, done):
+                connection.sendall(exchanges[at % len(exchanges)][0])
+            for at, connection in enumerate(connections, done):
+                expect(connection, exchanges[at % len(exchanges)][1])
+            done += connection_count
+        return (self.cpu_us() - before) / done
+
+
+def compare(gridkv, peer):
+    memory = gridkv + ["--storage", "memory", "--cpus"]
+    with Server(peer) as other, Server(memory + ["0"]) as one, Server(memory + ["0,1"]) as two:
+        servers, cpus = (other, one, two), os.sched_getaffinity(0)
+        os.sched_setaffinity(0, {1})
+        for server in servers:
+            server.load()
+        print("| | connections | peer | one core | two cores |\n|---|---:|---:|---:|---:|")
+        for name, make in WORKLOADS.items():
+            exchanges = [make(number) for number in range(2_000)]
+            for count in (1, 50):
+                rounds = [[server.cost(exchanges, count) for server in servers] for _ in range(ROUNDS)]
+                costs = [median(column) for column in zip(*rounds)]
+                ours = [f"{costs[at]:.1f} ({median(it[at] / it[0] for it in rounds):.2f})" for at in (1, 2)]
+                print(f"| {name} | {count} | {costs[0]:.1f} | {' | '.join(ours)} |", flush=True)
+        for count in (1_000, 4_000, 16_000):
+            scripts = multi([evalsha(LIMIT, f"rate:{n}", 60_000, 10**9) for n in range(count)])
+            print(f"MULTI of {count} scripts, two cores: {median(two.milliseconds(scripts) for _ in range(ROUNDS)):.0f} ms")
+        os.sched_setaffinity(0, cpus)
+
+
+def read_from_disk(gridkv):
+    with Server(gridkv) as server:
+        server.load()
+    gets, times = [(encode("GET", f"key:{n}"), bulk(VALUE)) for n in range(0, KEY_COUNT, 10)], {pipeline: [], multi: []}
+    for _ in range(ROUNDS):
+        for shape, taken in times.items():
+            # After a start no record is in memory.
+            with Server(gridkv) as server:
+                taken.append(server.milliseconds(shape(gets)))
+    print(f"{len(gets)} GETs from disk:", ", ".join(f"{it.__name__} {median(times[it]):.0f} ms" for it in times))
+
+
+if __name__ == "__main__":
+    directory, program, peer_program = sys.argv[1:] if len(sys.argv) == 4 else sys.exit(__doc__)
+    node = [program, "--listen", "127.0.0.1:{port}", "--admin", "off"]
+    compare(node, ["taskset", "-c", "0", peer_program, "--port", "{port}", "--save", ""])
+    with tempfile.TemporaryDirectory(dir=directory) as data:
+        read_from_disk(node + ["--data", data])
