@@ -345,3 +345,20 @@ fn planted_bugs_fit_the_sources() {
     let stale: Vec<String> = found.into_keys().filter(|name| !fits(name)).collect();
     none("patches that do not apply any more", &stale);
 }
+
+/// A red line in CI should lead to its place. The whole sentence belongs in the comment.
+#[test]
+fn test_names_are_short_and_have_a_subject() {
+    let mut found = Vec::new();
+    for (file, text) in sources() {
+        for test in text.split("#[test]\n").skip(1) {
+            let name = test.split("fn ").nth(1).and_then(|rest| rest.split('(').next());
+            let words: Vec<&str> = name.unwrap_or_default().split('_').collect();
+            let vague = ["what", "whatever", "who", "whoever", "nobody", "nothing", "those", "it"];
+            if words.len() > 8 || vague.contains(&words[0]) {
+                found.push(format!("{file}: {}", words.join("_")));
+            }
+        }
+    }
+    none("tests to rename", &found);
+}

@@ -51,6 +51,10 @@ fn move_money(node: &Node) {
             while !is_over.load(Ordering::Relaxed) || look_count < 100 {
                 let found = client.exec(&gets).expect("nothing is watched");
                 assert_eq!(found.iter().map(number).sum::<i64>(), 0, "look {look_count}");
+                let Value::Array(found) = client.ask(&format!("MGET {}", keys.join(" "))) else {
+                    panic!("MGET returns an array")
+                };
+                assert_eq!(found.iter().map(number).sum::<i64>(), 0, "MGET {look_count}");
                 look_count += 1;
             }
         });

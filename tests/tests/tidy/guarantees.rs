@@ -8,6 +8,7 @@ const PAGE: &str = "engine/docs/GUARANTEES.md";
 fn files_of(place: &str, name: &str) -> [String; 3] {
     let path = place.replace("::", "/");
     let (package, file) = path.split_once('/').unwrap_or((&path, "lib"));
+    let package = if package == "sim" { "tests/sim" } else { package };
     [
         format!("tests/tests/{path}.rs"),
         format!("{package}/src/{file}.rs"),
@@ -32,7 +33,9 @@ fn each_guarantee_names_a_test_that_exists() {
             let (place, name) = test.rsplit_once("::").expect("a test has a place");
             let head = format!("fn {name}(");
             let has_it = |file: &String| {
-                std::fs::read_to_string(root().join(file)).is_ok_and(|text| text.contains(&head))
+                std::fs::read_to_string(root().join(file)).is_ok_and(|text| {
+                    text.contains(&head) || file.ends_with(&format!("/{name}.rs"))
+                })
             };
             if !files_of(place, name).iter().any(has_it) {
                 missing.push(format!("{test}: there is no such test"));

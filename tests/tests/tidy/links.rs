@@ -144,7 +144,8 @@ fn file_of(page: &str) -> Option<String> {
         return Some(file.to_owned());
     }
     let (library, file) = page.strip_prefix("../../../src/")?.split_once('/')?;
-    let package = library.strip_prefix("gridkv_").unwrap_or("engine");
+    let package =
+        library.strip_prefix("gridkv_").unwrap_or("engine").replace("core", "engine/core");
     Some(format!("{package}/src/{}", file.strip_suffix(".html")?))
 }
 

@@ -397,6 +397,12 @@ pub(super) fn millis(duration: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::tests::replies;
+
+    #[test]
+    fn set_with_a_past_expiry_deletes() {
+        assert_eq!(replies(&["SET k a", "SET k b PXAT 1 GET", "GET k"]), ["+OK", "$1 a", "$-1"]);
+    }
 
     #[test]
     fn range_is_cut_like_redis_cuts_it() {

@@ -3,7 +3,7 @@
 mod branches;
 mod requests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transactions;
 
 use std::collections::VecDeque;

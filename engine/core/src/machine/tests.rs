@@ -155,6 +155,16 @@ impl Pair {
     }
 }
 
+/// The replies of an empty node to commands on one key each, with spaces for line ends.
+pub(crate) fn replies(lines: &[&str]) -> Vec<String> {
+    let mut pair = Pair::new(None);
+    for line in lines {
+        pair.send(line);
+    }
+    pair.settle();
+    pair.replies
+}
+
 #[test]
 fn forwarded_requests_travel_in_one_batch() {
     let mut pair = Pair::new(None);
