@@ -13,6 +13,11 @@ pub trait Clock: std::fmt::Debug {
     /// Time since any fixed moment. It is read often, and must be cheap.
     fn monotonic(&self) -> Duration;
 
+    /// Like [`Clock::monotonic`], but cheaper still: it may be some milliseconds old. Scripts read it at each call.
+    fn coarse(&self) -> Duration {
+        self.monotonic()
+    }
+
     /// Processor time of the core since any fixed moment. Only long scripts read it.
     fn processor(&self) -> Duration;
 }

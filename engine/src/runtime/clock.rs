@@ -25,6 +25,10 @@ impl Clock for SystemClock {
         read(ClockId::Monotonic)
     }
 
+    fn coarse(&self) -> Duration {
+        read(ClockId::MonotonicCoarse)
+    }
+
     fn processor(&self) -> Duration {
         read(ClockId::ThreadCPUTime)
     }

@@ -41,7 +41,7 @@ impl Budget {
     /// Called when a script begins.
     pub(super) fn renew(&self, clock: &Rc<dyn Clock>) {
         self.clock.replace(Rc::clone(clock));
-        self.look_at.set(clock.monotonic() + UNCHECKED);
+        self.look_at.set(clock.coarse() + UNCHECKED);
         self.deadline.set(None);
         self.bytes.set(BYTES_MAX);
     }
@@ -64,7 +64,7 @@ impl Budget {
     /// When the script has taken too long; from then on at each call.
     pub(super) fn check_time(&self) -> Result<(), Error> {
         let clock = self.clock.borrow();
-        let now = clock.monotonic();
+        let now = clock.coarse();
         if now < self.look_at.get() {
             return Ok(());
         }

@@ -54,9 +54,12 @@ scoped_thread_local!(static mut RUN_COMMAND: for<'a> &'a mut RunCommand<'a>);
 /// Lua on one core.
 struct Interpreter {
     lua: Lua,
-    /// `call.luau`: gives a script its globals, behind which are those of all scripts.
-    bind: Function,
-    behind_globals: Table,
+    /// Scripts are called through it, so that their errors stay values of Lua.
+    pcall: Function,
+    /// The globals of the running script, behind which are the read-only ones. They are emptied after each call.
+    globals: Table,
+    /// `KEYS` and `ARGV`.
+    names: [LuaString; 2],
     /// Scripts by their text.
     compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
@@ -108,17 +111,25 @@ impl Interpreter {
         )?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
         let budget = Rc::new(Budget::new(clock));
-        let bind = lua.load(include_str!("call.luau")).set_name("=call").call(())?;
-        let behind_globals =
-            library::globals(&lua, &budget, ask_function(&lua, Rc::clone(&budget))?)?;
+        let (pcall, globals) = (lua.globals().raw_get("pcall")?, lua.create_table()?);
+        let ask = ask_function(&lua, Rc::clone(&budget))?;
+        globals.set_metatable(Some(library::globals(&lua, &budget, ask)?))?;
+        let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
         // Makes what is reached by other ways read-only, too, such as the methods of strings.
         lua.sandbox(true)?;
         let asked = Rc::clone(&budget);
         lua.set_interrupt(move |_| asked.check_time().map(|()| VmState::Continue));
-        Ok(Self { lua, bind, behind_globals, compiled: BTreeMap::new(), compiled_bytes: 0, budget })
+        Ok(Self {
+            lua,
+            pcall,
+            globals,
+            names,
+            compiled: BTreeMap::new(),
+            compiled_bytes: 0,
+            budget,
+        })
     }
 
-    /// The function that calls a script with its keys and arguments.
     fn compile(&mut self, script: &[u8]) -> mlua::Result<Function> {
         if let Some(function) = self.compiled.get(script) {
             return Ok(function.clone());
@@ -131,7 +142,7 @@ impl Interpreter {
         // Bytecode is not checked by any Lua: whoever could send it could read and write the process' memory.
         let (_, body) = flags(script)?;
         let chunk = self.lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text);
-        let function: Function = self.bind.call((chunk.into_function()?, &self.behind_globals))?;
+        let function = chunk.set_environment(self.globals.clone()).into_function()?;
         if self.compiled_bytes + script.len() > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.compiled_bytes = 0;
@@ -142,6 +153,18 @@ impl Interpreter {
     }
 }
 
+/// Makes values of Lua from this many bytes. Under a limit of memory mlua wraps each allocation in a protected call,
+/// which costs more than a short script. So the limit is lifted for values that cannot reach it.
+fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+    if bytes > 4 << 10 || lua.used_memory() > GARBAGE_BYTES_MAX {
+        return make();
+    }
+    lua.set_memory_limit(0)?;
+    let made = make();
+    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+    made
+}
+
 /// The function behind `redis.call`.
 fn ask_function(lua: &Lua, budget: Rc<Budget>) -> mlua::Result<Function> {
     let buffer = Cell::new(Vec::new());
@@ -150,14 +173,14 @@ fn ask_function(lua: &Lua, budget: Rc<Budget>) -> mlua::Result<Function> {
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
         let mut out = buffer.take();
         RUN_COMMAND.with(|run| run(&words, &mut out));
-        let (value, _) =
+        let (value, bytes) =
             parse_reply(&out).ok().flatten().expect("a command writes one whole reply");
         out.clear();
         out.shrink_to(4 << 10);
         buffer.set(out);
         let failure =
             if let Value::Error(text) = &value { Some(lua.create_string(text)?) } else { None };
-        Ok((to_lua(lua, value)?, failure))
+        Ok((copy_in(lua, bytes, || to_lua(lua, value))?, failure))
     })
 }
 
@@ -209,6 +232,7 @@ fn with<T>(
         };
         interpreter.budget.renew(clock);
         let result = work(&mut interpreter);
+        interpreter.globals.clear().map_err(|error| failure(&error))?;
         if interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
             // Fails only if a finalizer does.
             let _ = interpreter.lua.gc_collect();
@@ -246,11 +270,15 @@ pub(super) fn run(
     };
     let result = with(&clock, |interpreter| {
         let script = interpreter.compile(script)?;
-        let Interpreter { lua, budget, .. } = &*interpreter;
-        let table = |words: &[&[u8]]| lua.create_sequence_from(words.iter().map(LuaString::wrap));
-        let given = (table(keys)?, table(arguments)?);
+        let Interpreter { lua, pcall, globals, names, budget, .. } = &*interpreter;
+        for (name, words) in names.iter().zip([keys, arguments]) {
+            let bytes = words.iter().map(|word| word.len() + 1).sum();
+            copy_in(lua, bytes, || {
+                globals.raw_set(name, lua.create_sequence_from(words.iter().map(LuaString::wrap))?)
+            })?;
+        }
         let (is_done, value): (bool, Lued) =
-            RUN_COMMAND.set(&mut run_command, || script.call(given))?;
+            RUN_COMMAND.set(&mut run_command, || pcall.call(script))?;
         if is_done {
             write(reply, &value, 0, budget).map(Ok)
         } else {
