@@ -17,7 +17,9 @@ const SCHEDULE_STREAMS: u64 = 1 << 32;
 /// One of the threads that share a load.
 #[derive(Clone, Copy, Debug)]
 pub struct ThreadShare {
+    /// Its number, from 0.
     pub thread: usize,
+    /// The number of all.
     pub thread_count: usize,
 }
 

@@ -370,7 +370,7 @@ fn start_item(
     match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
         Some(Done { result, hold: None }) => return Some(result),
         Some(Done { result, hold: Some(hold) }) => {
-            state.core.finish(late(item, Some(result)), DurablePoints::from([hold]))
+            state.core.finish(late(item, Some(result)), DurablePoints::from([hold]));
         }
         None => state.core.defer(late(item, None)),
     }

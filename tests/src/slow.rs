@@ -14,13 +14,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration};
+use std::time::Duration;
 
+use gridkv::storage::{
+    Accepted, Applied, Backend, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats,
+    Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket,
+};
 use gridkv::{Builder, Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
-use gridkv::storage::{Accepted, Applied, Backend, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket};
-use gridkv_cluster::anti_entropy::{Stretch};
-
-
+use gridkv_cluster::anti_entropy::Stretch;
 
 /// State that all shards of a node share with the test.
 #[derive(Default)]

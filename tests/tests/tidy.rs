@@ -348,7 +348,7 @@ fn planted_bugs_fit_the_sources() {
 
 /// A red line in CI should lead to its place. The whole sentence belongs in the comment.
 #[test]
-fn test_names_are_short_and_have_a_subject() {
+fn tests_have_short_names_with_a_subject() {
     let mut found = Vec::new();
     for (file, text) in sources() {
         for test in text.split("#[test]\n").skip(1) {

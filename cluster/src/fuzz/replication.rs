@@ -319,7 +319,7 @@ impl Rig {
                 match output {
                     CoordinatorOutput::Send { ask, .. } => self.requests.push(ask.request),
                     CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
-                        self.ended += 1
+                        self.ended += 1;
                     }
                     CoordinatorOutput::Compute { op, .. } => computes.push_back(op),
                     CoordinatorOutput::Log { sequence, mutation } => {

@@ -92,7 +92,7 @@ impl Rig {
             match output {
                 MemberOutput::Ask(_, request) => self.known.note(&request),
                 MemberOutput::Answer(via, _) => {
-                    assert!(self.open.remove(&via), "it is answered once")
+                    assert!(self.open.remove(&via), "it is answered once");
                 }
                 MemberOutput::Survey(via) => self.surveys.push(via),
                 MemberOutput::Installed(topology) => self.known.note_topology(&topology),

@@ -301,7 +301,7 @@ impl Member {
             }
             Input::HeardByLink(id) => self.tell_swim(now, swim::Input::HeardByLink(id)),
             Input::DuplicateIdentity(address) => {
-                self.tell_swim(now, swim::Input::DuplicateIdentity(address))
+                self.tell_swim(now, swim::Input::DuplicateIdentity(address));
             }
             Input::Leave => self.tell_swim(now, swim::Input::Leave),
             Input::Seeds(seeds) => self.on_seeds(now, seeds),

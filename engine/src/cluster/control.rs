@@ -449,7 +449,7 @@ impl Runtime {
         let cluster = self.state.node.cluster.as_ref();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
         self.with_control(|control, context| {
-            control.tell_member(context, Input::DataLossSuspected(store))
+            control.tell_member(context, Input::DataLossSuspected(store));
         });
     }
 
@@ -493,14 +493,14 @@ impl Runtime {
     /// Asks which node is at an address where this node's own key was seen.
     pub(super) fn ask_duplicate(&mut self, address: SocketAddr) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::DuplicateIdentity(address))
+            control.tell_member(context, Input::DuplicateIdentity(address));
         });
     }
 
     /// Called when a node of a cluster has connected, while this one belongs to none.
     pub(super) fn hear_of_cluster(&mut self, from: SocketAddr, epoch: Epoch) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::Heard(from, epoch))
+            control.tell_member(context, Input::Heard(from, epoch));
         });
     }
 

@@ -64,7 +64,7 @@ impl Runtime {
                 cluster.links.reply(link, reply, record.as_deref().unwrap_or_default());
             }
             ReplicationOutput::CommandReply { link, entry } => {
-                cluster.links.reply_command(link, &entry)
+                cluster.links.reply_command(link, &entry);
             }
             ReplicationOutput::Traced(span) => self.note_span(&span),
             ReplicationOutput::Filled(filled) => {
@@ -80,7 +80,7 @@ impl Runtime {
             ReplicationOutput::DataLossSuspected(store) => {
                 // Repeated if the mailbox is full.
                 let _ = control::try_post(&self.state.node, move |core| {
-                    core.on_data_loss_suspected(store)
+                    core.on_data_loss_suspected(store);
                 });
             }
             ReplicationOutput::CaughtUp { unsure_count } => {

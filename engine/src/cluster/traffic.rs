@@ -93,7 +93,7 @@ impl Runtime {
             Some(Change::Lost(None)) => {}
             Some(Change::Lost(Some(node))) => {
                 self.tell_machine(now, |replication, shards| {
-                    replication.on_lost(now, shards, node)
+                    replication.on_lost(now, shards, node);
                 });
             }
         }
@@ -248,7 +248,7 @@ impl Runtime {
         self.links().0.set_topology(&cluster_state, own);
         self.take_token_key(cluster_state.placement.token_key());
         self.tell_machine(now, |replication, shards| {
-            replication.on_state(now, shards, cluster_state)
+            replication.on_state(now, shards, cluster_state);
         });
         self.tell_failing(now);
     }

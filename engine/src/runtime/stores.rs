@@ -66,13 +66,13 @@ impl Runtime {
                 let Self { state, server } = self;
                 match output {
                     CoreOutput::Part(reply_slot, part, bytes) => {
-                        server.deliver(state, reply_slot, part, &bytes)
+                        server.deliver(state, reply_slot, part, &bytes);
                     }
                     CoreOutput::Reply(reply_slot, reply) => {
-                        server.deliver_pieces(state, reply_slot, vec![reply])
+                        server.deliver_pieces(state, reply_slot, vec![reply]);
                     }
                     CoreOutput::Declined(reply_slot, reads) => {
-                        server.on_declined(state, reply_slot, &reads)
+                        server.on_declined(state, reply_slot, &reads);
                     }
                     CoreOutput::Decided(connection) => server.release(connection.into()),
                     CoreOutput::Cluster(output) => {

@@ -629,7 +629,7 @@ impl Process {
                 CoreEffect::CaughtUp => self.for_member.push_back(MemberNews::CaughtUp { core }),
                 CoreEffect::Filled(filled) => self.for_member.push_back(MemberNews::Filled(filled)),
                 CoreEffect::DataLossSuspected(store) => {
-                    self.effects.push(Effect::DataLossSuspected(store))
+                    self.effects.push(Effect::DataLossSuspected(store));
                 }
                 CoreEffect::Settled(settled) => {
                     self.for_member.push_back(MemberNews::Settled { core, settled });

@@ -31,7 +31,7 @@ use crate::pace::{Schedule, ThreadShare};
 use crate::proc::{CpuTime, ServerProcess, online_cpus};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
-use crate::timeline::{Feed, Timeline, TimelinePoint};
+use crate::timeline::{Timeline, TimelinePoint};
 use crate::workload::{CommandTemplate, Generator, Part, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
@@ -231,32 +231,6 @@ impl RemoteTarget {
         }
     }
 
-    fn plan(
-        &self,
-        connections: Vec<Connection>,
-        requests: Generator,
-        schedule: Option<Schedule>,
-        end: End,
-        pipeline: usize,
-        measure_at: Instant,
-        feed: Feed,
-    ) -> Plan {
-        Plan {
-            address: Arc::clone(&self.address),
-            commands: self.workload.commands.clone().into(),
-            connections,
-            pipeline,
-            schedule,
-            requests,
-            measure_at,
-            end,
-            reply_timeout: self.options.reply_timeout,
-            request_timeout: self.options.request_timeout,
-            reconnect_for: self.options.reconnect_for,
-            recorder: Recorder::feeding(feed),
-        }
-    }
-
     /// Runs all load threads: warm-up, then until the duration is over or each has sent its number
     /// of requests. `plan` returns a thread's requests, schedule, end and batch size, given the
     /// start of the round and the end of warm-up.
@@ -266,8 +240,7 @@ impl RemoteTarget {
         plan: impl Fn(usize, Instant, Instant) -> (Generator, Option<Schedule>, End, usize),
     ) -> Result<Round, Failure> {
         let connections = self.connect_all()?;
-        let stop = AtomicBool::new(false);
-        let start = Instant::now();
+        let (stop, start) = (AtomicBool::new(false), Instant::now());
         let measure_at = start + task.warmup;
         let timeline = Timeline::new(measure_at);
         let drivers = connections
@@ -275,15 +248,20 @@ impl RemoteTarget {
             .enumerate()
             .map(|(thread, connections)| {
                 let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
-                let plan = self.plan(
+                let plan = Plan {
+                    address: Arc::clone(&self.address),
+                    commands: self.workload.commands.clone().into(),
                     connections,
-                    requests,
-                    schedule,
-                    end,
                     pipeline,
+                    schedule,
+                    requests,
                     measure_at,
-                    timeline.feed(),
-                );
+                    end,
+                    reply_timeout: self.options.reply_timeout,
+                    request_timeout: self.options.request_timeout,
+                    reconnect_for: self.options.reconnect_for,
+                    recorder: Recorder::feeding(timeline.feed()),
+                };
                 Driver::new(plan, &stop)
             })
             .collect::<Result<Vec<_>, Failure>>()?;

@@ -34,7 +34,7 @@ impl Agreement {
         for change_request in requested {
             match cut.filter(|_| change_request.tag.is_some()) {
                 Some(cut) => {
-                    self.clearings.push(Clearing { change_request, epoch, cut, look_at: now })
+                    self.clearings.push(Clearing { change_request, epoch, cut, look_at: now });
                 }
                 None => self.end_change_request(&change_request, Ok(epoch)),
             }

@@ -491,7 +491,7 @@ impl Agreement {
             Answer::Lacks(known) => self.on_lacks(from, known),
             Answer::Pending => {}
             Answer::Rejected(refusal) => {
-                self.outputs.push_back(AgreementOutput::Rejected(from, refusal))
+                self.outputs.push_back(AgreementOutput::Rejected(from, refusal));
             }
             Answer::Refused(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);

@@ -15,7 +15,7 @@ use crate::transaction::{Transaction, Watch};
 type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// The replicas of a key agree on a transaction as one change, which its core finds out in one step.
-const KEY_BLOCK_MAX: Duration = Duration::from_millis(50);
+const TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Comes before the user whose rights the scripts of a transaction have.
 const RIGHTS: &[u8] = b"rights";
@@ -93,7 +93,7 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let scope = &mut TransactionScope::shard(call.shard)
         .with_rights_of(user.as_ref().map(|user| -> &dyn Rights { user }));
-    let deadline = scope.effort().clock().monotonic() + KEY_BLOCK_MAX;
+    let deadline = scope.effort().clock().monotonic() + TIME_MAX;
     for request in requests {
         if scope.effort().clock().monotonic() > deadline {
             let text = "ERR in a cluster a transaction on one key may take 50 ms: this one took longer, and changed nothing";

@@ -87,7 +87,7 @@ impl Core {
     pub fn defer(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
             (Some(replication), Access::Read | Access::Write) => {
-                replication.ask(Incoming::job(job))
+                replication.ask(Incoming::job(job));
             }
             _ => self.disk_queue.push(job.token(), Waiting::Job(job), self.shards.take_waits()),
         }
@@ -145,7 +145,7 @@ impl Core {
         match self.run(header, arguments, reply_to, &mut out) {
             None => {}
             Some(Done { result, hold: None }) => {
-                self.links.end_answer(core, id, result, out.len() - before)
+                self.links.end_answer(core, id, result, out.len() - before);
             }
             Some(done) => {
                 self.answer_when_durable(reply_to, &done, &out[before..]);
@@ -253,7 +253,7 @@ impl Core {
     pub(super) fn answer(&mut self, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
         match reply_to {
             ReplyTo::Client(reply_slot) => {
-                self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes.to_vec()))
+                self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
             ReplyTo::Peer { .. } => unreachable!("the replication answers peers"),

@@ -65,7 +65,7 @@ impl Replication {
                 }
                 AntiEntropyOutput::Forget(token, version) => self.forget_deleted(token, version),
                 AntiEntropyOutput::Filled(filled) => {
-                    self.outputs.push_back(ReplicationOutput::Filled(filled))
+                    self.outputs.push_back(ReplicationOutput::Filled(filled));
                 }
             }
         }

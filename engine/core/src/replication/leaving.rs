@@ -68,7 +68,7 @@ impl Replication {
         for (token, version) in self.leaving.deleted.drain(..count).collect::<Vec<_>>() {
             let (shard, mut there) = (shards.of(token), Vec::new());
             shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
-                there.push(version)
+                there.push(version);
             });
             // A write that came since then stays. There is one record, so a budget of one is enough.
             if there == [version] && shard.forget(token, token, 1).is_some() {

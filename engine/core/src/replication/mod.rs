@@ -39,7 +39,6 @@ pub mod traces;
 mod watermarks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,8 +48,6 @@ use gridkv_cluster::replication::{
     Archive, Config, Context, Coordinator, CoordinatorOutput, OpId, Quorums, ReplicaState, View,
 };
 use gridkv_cluster::topology::agreement::Survey;
-use gridkv_cluster::topology::collection::Settled;
-use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::{
     HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,

@@ -2,15 +2,14 @@
 
 use std::net::SocketAddr;
 
+use gridkv_cluster::NodeId;
 use gridkv_cluster::replication::Archive;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::wire::message::{Ask, Reply};
-use gridkv_cluster::{NodeId, mutation};
-use gridkv_storage::replicated::Answer;
 use rkyv::util::AlignedVec;
 
-use super::traces::{Part as Traced, Span};
+use super::traces::Span;
 use crate::reply_to::LinkId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -342,6 +342,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// The number of bytes that are ready to be sent, or wait for their turn.
+    #[expect(clippy::len_without_is_empty, reason = "callers compare it with bounds")]
     pub fn len(&self) -> usize {
         self.output.len() + self.held_bytes + self.slots.back().map_or(0, QueuedReply::len)
     }

@@ -117,7 +117,7 @@ impl Shard {
             (Some(Overlay::DryRun(dry_run)), _)
                 if matches!(dry_run.effect, Effect::WantsRecord) => {}
             (Some(Overlay::DryRun(dry_run)), Saved::DryRun(effect)) if !keeps => {
-                dry_run.effect = effect
+                dry_run.effect = effect;
             }
             _ => {}
         }

@@ -140,7 +140,7 @@ impl WriteSet {
 
 impl Shard {
     /// Runs `work` on a transaction that was begun before, and leaves it unwritten.
-    pub(crate) fn with_block<T>(
+    pub(crate) fn with_write_set<T>(
         &mut self,
         writes: &mut WriteSet,
         work: impl FnOnce(&mut Self) -> T,

@@ -222,7 +222,7 @@ impl Execution {
         let run = |shard: &mut Shard| {
             self.transaction.resume(TransactionScope::shard(shard), &mut self.progress)
         };
-        let ran = shard.with_block(&mut overlay, run);
+        let ran = shard.with_write_set(&mut overlay, run);
         shard.set_now(present);
         assert!(!shard.lacks_something(), "a transaction uses only the keys that it names");
         self.check_size(self.progress.out.len())?;

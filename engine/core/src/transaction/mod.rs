@@ -233,7 +233,7 @@ impl Transaction {
         copies: Vec<KeyRecord>,
     ) -> Result<(Vec<u8>, Vec<Written>), Error> {
         let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
-        shard.with_block(&mut overlay, |shard| {
+        shard.with_write_set(&mut overlay, |shard| {
             let scope = &mut TransactionScope::shard(shard).with_rights_of(self.rights.as_deref());
             (0..self.request_count()).try_for_each(|index| self.run_request(index, scope, &mut out))
         })?;

@@ -82,7 +82,7 @@ impl Session {
             Run::Key(_) => self.run_key(state, header, arguments),
             Run::Each(each) => self.run_each(state, command, each, arguments),
             Run::Container | Run::Session | Run::Task => {
-                self.run_handler(state, command, arguments)
+                self.run_handler(state, command, arguments);
             }
             Run::Exec => self.exec(state),
             Run::With => self.run_with(state, arguments),

@@ -38,7 +38,7 @@ impl Session {
                 state,
                 self.client.id,
                 self.connection,
-                &*self.client.user,
+                &self.client.user,
                 name,
                 are_patterns,
             ) {

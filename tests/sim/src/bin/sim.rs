@@ -50,9 +50,9 @@ fn main() -> ExitCode {
     if failed.is_empty() {
         // Panics with the first event that no seed has reached.
         if is_standalone {
-            standalone::assert_busy(&report, count)
+            standalone::assert_busy(&report, count);
         } else {
-            assert_busy(&report, count)
+            assert_busy(&report, count);
         }
         return ExitCode::SUCCESS;
     }
