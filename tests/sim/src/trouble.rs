@@ -97,7 +97,7 @@ pub(super) enum Heal {
     HalfOpen((Port, Port), u64),
     Stall(usize),
     Deaf(usize),
-    Clock(usize, i64),
+    Clock(usize),
     Disk(usize),
     /// A node whose log has failed is restarted.
     Doomed(usize, u64),
@@ -449,7 +449,7 @@ impl World {
         let ms = self.trouble.rng.i64(-3_600_000..3_600_000);
         self.nodes[node].clock_ms += ms;
         let time = self.trouble.up_to(10_000);
-        self.after(time, Event::Heal(Heal::Clock(node, -ms)));
+        self.after(time, Event::Heal(Heal::Clock(node)));
         true
     }
 
@@ -499,7 +499,7 @@ impl World {
                 *deaf = deaf.saturating_sub(1);
             }
             // After the end of all faults the clocks are right again.
-            Heal::Clock(node, ms) if self.trouble.is_on => self.nodes[node].clock_ms += ms,
+            Heal::Clock(node) if self.trouble.is_on => self.jump(node),
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
             Heal::Disk(node) => {
