@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Plants each bug of tests/mutants/, one at a time, and says what convicts it: a unit test of the
-# replicas, a seed of the simulator or one of its chosen cuts, or nothing.
+# replicas or the core, a seed of the simulator or one of its chosen cuts, or nothing.
 #
 #   tests/mutants.sh DIRECTORY [SEEDS] [NAME..]
 #
@@ -26,7 +26,7 @@ git -C "$tree" checkout --quiet --force --detach "$(git -C "$root" rev-parse HEA
 # What failed, in a line; nothing if nothing did.
 unit_tests() {
     local log=$1
-    if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage --no-fail-fast -- replica \
+    if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage -p gridkv-core --no-fail-fast -- replica machine \
         >"$log" 2>&1; then
         return
     fi
@@ -35,9 +35,10 @@ unit_tests() {
 }
 
 simulator() {
-    local log=$1
+    local log=$1 kind=()
+    ! grep -q '^Breaks, on one node' "$2" || kind=(--standalone)
     timeout 1200 cargo build --release --quiet -j2 -p gridkv-sim 2>"$log"
-    if timeout 7200 "$CARGO_TARGET_DIR/release/sim" \
+    if timeout 7200 "$CARGO_TARGET_DIR/release/sim" "${kind[@]}" \
         --first 0 --seeds "$seeds" --threads "$threads" --failures 1 >>"$log" 2>&1; then
         timeout 1200 cargo test -j2 --lib -p gridkv-sim -- cuts >>"$log" 2>&1 \
             || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log"
@@ -60,7 +61,7 @@ for patch in "$here"/mutants/*.patch; do
     fi
     cd "$tree"
     by_test=$(unit_tests "$place/$name.tests.log")
-    by_seed=$(simulator "$place/$name.sim.log")
+    by_seed=$(simulator "$place/$name.sim.log" "$patch")
     cd - >/dev/null
     echo "$name"
     echo "    unit tests: ${by_test:-survived}"
