@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures everything that bench/RESULTS.md tells, beside what people have, and writes it there.
+# Measures GridKV beside what people have. The report is DIR/results.md; its comparisons go into bench/RESULTS.md.
 # Servers run on processor 0, the load on processor 1; each pair of a comparison is one run after
 # the other on the same machine. Takes about 20 minutes; nothing else should run meanwhile.
 #
@@ -216,8 +216,8 @@ transports() {
         "$(etcd --version | sed -n 's/etcd Version: //p')" \
         "$(sed -n '/^name = "redb"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)" \
         "$(sed -n '/^name = "fjall"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)"
-    printf 'A is always GridKV. A ratio is the geometric mean over %s pairs of runs of %s s, in turn; "no difference" means that\n' "$pairs" "$seconds"
-    printf 'its 95 %% confidence interval holds 1. Client and servers share the machine and its caches, and talk over loopback.\n'
+    printf 'A ratio is the geometric mean over %s pairs of runs of %s s, in turn; in brackets is\n' "$pairs" "$seconds"
+    printf 'its 95 %% confidence interval. Client and servers share the machine and its caches, and talk over loopback.\n'
 } >>"$out"
 for section in "${sections[@]}"; do
     case " ${all[*]} ${more[*]} " in *" $section "*) "$section" ;; *) fail "no section $section: there are ${all[*]} ${more[*]}" ;; esac
@@ -228,11 +228,6 @@ if [ $# -gt 0 ] || [ $failures -gt 0 ]; then
     cat "$out"
     exit $((failures > 0))
 fi
-# Between its marks the file is written anew; what people have found stays below.
-awk -v file="$out" '
-    /^<!-- measured: begin -->$/ { print; while ((getline line < file) > 0) print line; skip = 1 }
-    /^<!-- measured: end -->$/ { skip = 0 }
-    !skip { print }' bench/RESULTS.md >"$log"
-cp "$log" bench/RESULTS.md
-bench/plot.py
+cp "$out" "$dir/results.md"
+bench/summarize.py "$dir/results.md"
 echo "results: bench/RESULTS.md is written, and the plot of README.md" >&2

@@ -54,7 +54,7 @@ done
 CARGO_TARGET_DIR=$room/build cargo mutants --dir "$tree" --in-place --output "$room/out" \
     --package "gridkv-$package" "${selected[@]}" --no-shuffle --colors never --no-times \
     ${PART:+--shard "$PART"} --timeout "${MUTANT_SECONDS:-5}" --cargo-arg=--lib -- \
-    "${TESTS:-replication}" -- --skip fuzz:: --skip a_replica_that_stands_still \
+    "${TESTS:-replication}" -- --skip fuzz:: --skip paused_replica \
     --skip acknowledged_writes_survive_crashes || [ $? -eq 2 ] || [ $? -eq 3 ]
 
 cd "$room/out/mutants.out"

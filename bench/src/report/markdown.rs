@@ -1,4 +1,4 @@
-//! Reports as sections of a Markdown file, such as `bench/RESULTS.md`.
+//! Reports as sections of a Markdown file, such as that of `bench/results.sh`.
 
 use std::fmt::Write as _;
 

@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
-"""Draws the plot of README from the figures of bench/RESULTS.md, for light and for dark pages.
+"""Puts the comparisons of a report of bench/results.sh into bench/RESULTS.md, and draws the plot of README.
 
-    bench/plot.py        # writes bench/beside-redis-light.svg and bench/beside-redis-dark.svg
+    bench/summarize.py REPORT
 """
 import pathlib
 import re
+import sys
 
 HERE = pathlib.Path(__file__).parent
 
-# Sections and measurements of RESULTS.md, with what the plot calls them.
+# Sections and measurements of the report, with what the plot calls them.
 ROWS = [
     ("In memory, beside redis-server", "GET, 50 connections, pipeline 1", "GET"),
     ("In memory, beside redis-server", "SET, 50 connections, pipeline 1", "SET"),
@@ -26,9 +27,22 @@ COLOURS = {  # text, quiet text, lines, bars: contrast above 4.5 on white and on
 LEFT, RIGHT, TOP, STEP, WIDTH = 210, 60, 50, 28, 760
 
 
-def figures():
+def summary(text):
+    """The head of a report, and a row for each comparison."""
+    head, *sections = text.split("\n## ")
+    rows = ["| GridKV / peer | requests a second | processor time a request | p99 |", "|---|---|---|---|"]
+    for section in sections:
+        compared = [part for part in section.split("\n### ")[1:] if "| A / B |" in part]
+        rows += [f"| **{section.splitlines()[0]}** | | | |"] * bool(compared)
+        for part in compared:
+            ratio = lambda name: re.search(rf"\| {name} .*\*\*([\d.]+)\*\* \| ([\d.]+ to [\d.]+)", part)
+            cells = [f"{it[1]} ({it[2]})" for it in map(ratio, ("req/s", "server CPU,", "p99,"))]
+            rows.append(f"| {part.splitlines()[0]} | {' | '.join(cells)} |")
+    return "\n".join([head, *rows, ""])
+
+
+def figures(text):
     """For each row, how many times as much GridKV does in a second of processor time, with the interval of that."""
-    text = (HERE / "RESULTS.md").read_text()
     date = re.search(r"Written by `bench/results.sh` on (\S+),", text)[1]
     version = re.search(r"redis-server (\S+),", text)[1]
     found = []
@@ -70,5 +84,9 @@ def draw(colours, date, version, found):
     return "\n".join(parts) + "\n"
 
 
+report = pathlib.Path(sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)).read_text()
+page = HERE / "RESULTS.md"
+between_marks = r"(?s)(?<=<!-- measured: begin -->\n).*(?=<!-- measured: end -->)"
+page.write_text(re.sub(between_marks, lambda _: summary(report), page.read_text()))
 for name, colours in COLOURS.items():
-    (HERE / f"beside-redis-{name}.svg").write_text(draw(colours, *figures()))
+    (HERE / f"beside-redis-{name}.svg").write_text(draw(colours, *figures(report)))
