@@ -363,6 +363,7 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
         let mortal = Mutation { expires_at: Some(expires_at), ..set(b"k", b"v", 1) };
         apply(&mut *store, &mortal, START);
         assert_eq!(store.stats().expiring_key_count, 1);
+        assert_eq!(store.stats().expiry_sum_ms, u128::from(expires_at.as_millis()));
         let record = Record { value: b"v", version: version(1), expires_at: Some(expires_at) };
         assert_eq!(store.get(token, b"k", before), Lookup::Found(record));
         assert_eq!(store.peek(token, b"k", expires_at), Lookup::Absent);
@@ -407,6 +408,7 @@ pub fn expired_records_are_collected_without_being_asked_for(open: Open<'_>) {
         let stats = store.stats();
         assert_eq!(stats.expired_count, KEY_COUNT / 2);
         assert_eq!((stats.key_count, stats.expiring_key_count), (KEY_COUNT / 2, 0));
+        assert_eq!(stats.expiry_sum_ms, 0);
     }
 }
 

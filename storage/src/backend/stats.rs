@@ -7,6 +7,8 @@ pub struct Stats {
     pub key_count: u64,
     /// Keys with an expiry.
     pub expiring_key_count: u64,
+    /// Sum of their expiries, in milliseconds since 1970.
+    pub expiry_sum_ms: u128,
     /// Tombstones that the store keeps.
     pub tombstone_count: u64,
     /// Bytes of the live keys and values.
@@ -28,6 +30,7 @@ impl Stats {
     pub const fn add(&mut self, other: &Self) {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
+        self.expiry_sum_ms += other.expiry_sum_ms;
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;

@@ -527,6 +527,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         Stats {
             key_count: totals.key_count,
             expiring_key_count: totals.expiring_key_count,
+            expiry_sum_ms: totals.expiry_sum_ms,
             // Otherwise tombstones only exist until they are durable.
             tombstone_count: match self.tombstones {
                 Tombstones::Keep => totals.tombstone_count,

@@ -237,8 +237,13 @@ fn encode(tag: u8, mutation: &Mutation<'_>) -> Slice {
 pub(super) struct Totals {
     pub(super) key_count: u64,
     pub(super) expiring_key_count: u64,
+    pub(super) expiry_sum_ms: u128,
     pub(super) tombstone_count: u64,
     pub(super) payload_bytes: u64,
+}
+
+fn expiry_ms(known: &RecordMeta) -> u128 {
+    known.expires_at.filter(|_| known.is_value()).map_or(0, |at| at.as_millis().into())
 }
 
 impl Totals {
@@ -247,6 +252,7 @@ impl Totals {
         self.key_count += is_value;
         self.tombstone_count += 1 - is_value;
         self.expiring_key_count += u64::from(known.is_value() && known.expires_at.is_some());
+        self.expiry_sum_ms += expiry_ms(known);
         self.payload_bytes += known.payload_bytes();
     }
 
@@ -255,6 +261,7 @@ impl Totals {
         self.key_count -= is_value;
         self.tombstone_count -= 1 - is_value;
         self.expiring_key_count -= u64::from(known.is_value() && known.expires_at.is_some());
+        self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expiry_ms(known));
         self.payload_bytes -= known.payload_bytes();
     }
 }
@@ -282,17 +289,22 @@ impl StoreState {
         let Self { version_max, floor, cleared, promised, totals, .. } = self;
         let versions = [version_max, floor, cleared, promised];
         let versions = versions.map(|it| [it.timestamp.0, u64::from(it.node.0)]);
-        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes } = *totals;
+        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, expiry_sum_ms } =
+            *totals;
         let totals = [key_count, expiring_key_count, tombstone_count, payload_bytes];
         let flags = u64::from(self.is_clearing) | u64::from(self.is_sweeping) << 1;
         let fields = [FORMAT, flags].into_iter().chain(versions.concat());
-        fields.chain(totals).flat_map(u64::to_be_bytes).collect()
+        fields.chain(totals).flat_map(u64::to_be_bytes).chain(expiry_sum_ms.to_be_bytes()).collect()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
-        let (fields, rest) = bytes.as_chunks::<{ size_of::<u64>() }>();
+        let (fields, rest) =
+            bytes.split_at_checked(FIELD_COUNT * size_of::<u64>()).ok_or(Damaged)?;
+        // Stores that were made before this sum was kept count from zero.
+        let sum = if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| Damaged)? };
+        let (fields, expiry_sum_ms) = (fields.as_chunks().0, u128::from_be_bytes(sum));
         let fields: Vec<u64> = fields.iter().map(|it| u64::from_be_bytes(*it)).collect();
-        if fields.len() != FIELD_COUNT || !rest.is_empty() || fields[0] != FORMAT {
+        if fields[0] != FORMAT {
             return Err(Damaged);
         }
         let version = |at: usize| {
@@ -309,6 +321,7 @@ impl StoreState {
                 expiring_key_count: fields[11],
                 tombstone_count: fields[12],
                 payload_bytes: fields[13],
+                expiry_sum_ms,
             },
             is_clearing: fields[1] & 1 != 0,
             is_sweeping: fields[1] & 2 != 0,

@@ -477,11 +477,12 @@ impl Keyspace for LsmStorage {
     }
 
     fn stats(&self) -> Stats {
-        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes } =
+        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, expiry_sum_ms } =
             self.state.totals;
         Stats {
             key_count,
             expiring_key_count,
+            expiry_sum_ms,
             tombstone_count,
             payload_bytes,
             memory_bytes: self.memory_bytes(),

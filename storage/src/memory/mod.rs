@@ -584,6 +584,7 @@ impl Keyspace for MemoryStorage {
         Stats {
             key_count: totals.key_count,
             expiring_key_count: totals.expiring_key_count,
+            expiry_sum_ms: totals.expiry_sum_ms,
             tombstone_count: totals.tombstone_count,
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),

@@ -88,6 +88,7 @@ pub(crate) struct Totals {
     /// Items that are not tombstones.
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
+    pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
     /// Bytes of keys and values, without tombstones.
     pub(crate) payload_bytes: u64,
@@ -103,6 +104,10 @@ impl Totals {
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
+            expiry_sum_ms: item
+                .expires_at()
+                .filter(|_| !is_tombstone)
+                .map_or(0, |at| at.as_millis().into()),
             tombstone_count: u64::from(is_tombstone),
             payload_bytes: if is_tombstone { 0 } else { item.payload_bytes() },
             item_bytes: heap.bytes_of(slot) as u64,
@@ -112,6 +117,7 @@ impl Totals {
     const fn add(&mut self, other: Self) {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
+        self.expiry_sum_ms += other.expiry_sum_ms;
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
         self.item_bytes += other.item_bytes;
@@ -121,6 +127,7 @@ impl Totals {
         assert!(self.item_bytes >= other.item_bytes);
         self.key_count -= other.key_count;
         self.expiring_key_count -= other.expiring_key_count;
+        self.expiry_sum_ms -= other.expiry_sum_ms;
         self.tombstone_count -= other.tombstone_count;
         self.payload_bytes -= other.payload_bytes;
         self.item_bytes -= other.item_bytes;
@@ -255,6 +262,7 @@ impl Table {
         if let Some(value) = mutation.value
             && slot == place.slot
             && before.key_count == 1
+            && !slot.has_expiry()
             && before.item_bytes == self.items.heap.bytes_of(slot) as u64
         {
             // The usual case: another value in the same cell.

@@ -15,6 +15,7 @@ use crate::metrics::{
     Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
 };
 use crate::runtime::Runtime;
+use crate::runtime::clock::wall_time;
 use crate::runtime::latencies::Taken;
 use crate::runtime::waits::Waits;
 
@@ -293,8 +294,8 @@ fn info_keyspace(report: &mut String, _: &TaskCall, figures: &Figures) {
     let store = &figures.totals.all.store;
     if store.key_count > 0 {
         let (keys, expires) = (store.key_count, store.expiring_key_count);
-        // The average time to live is known without any: nobody keeps the sum of all.
-        let average = if expires == 0 { ",avg_ttl=0" } else { "" };
-        line(report, "db0", format!("keys={keys},expires={expires}{average}"));
+        let mean_expiry = store.expiry_sum_ms.checked_div(expires.into()).unwrap_or(0);
+        let average = mean_expiry.saturating_sub(wall_time().as_millis().into());
+        line(report, "db0", format!("keys={keys},expires={expires},avg_ttl={average}"));
     }
 }

@@ -55,15 +55,21 @@ const _: () = assert!(size_of::<Part>() <= 72);
 pub(crate) struct Totals {
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
+    pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
     /// Bytes of keys and values, without tombstones.
     pub(crate) payload_bytes: u64,
+}
+
+fn expiry_ms(known: &Indexed) -> u128 {
+    known.expires_at.filter(|_| known.can_expire()).map_or(0, |at| at.as_millis().into())
 }
 
 impl Totals {
     fn add(&mut self, known: &Indexed) {
         self.key_count += u64::from(!known.is_tombstone);
         self.expiring_key_count += u64::from(known.can_expire());
+        self.expiry_sum_ms += expiry_ms(known);
         self.tombstone_count += u64::from(known.is_tombstone);
         self.payload_bytes += if known.is_tombstone { 0 } else { u64::from(known.payload_bytes) };
     }
@@ -71,6 +77,7 @@ impl Totals {
     fn subtract(&mut self, known: &Indexed) {
         self.key_count -= u64::from(!known.is_tombstone);
         self.expiring_key_count -= u64::from(known.can_expire());
+        self.expiry_sum_ms -= expiry_ms(known);
         self.tombstone_count -= u64::from(known.is_tombstone);
         self.payload_bytes -= if known.is_tombstone { 0 } else { u64::from(known.payload_bytes) };
     }
