@@ -43,10 +43,9 @@ mod tests;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::{fs, io};
 
 use fastrand::Rng;
 use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
@@ -56,7 +55,9 @@ use self::loads::Loads;
 use self::names::Listings;
 use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
 use self::scan::ScannedRecord;
-use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
+use self::threads::{
+    Answers, DELETION_BYTES_MIN, Done, Job, ROOM_BYTES_MIN, Readers, Sync, Trees, Writer,
+};
 use crate::backend::{
     DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Options, ReadError,
     Storage, Tombstones,
@@ -105,7 +106,8 @@ pub(crate) struct LsmStorage {
     /// Whether the writer has a batch.
     is_writing: bool,
     must_sync: bool,
-    is_full: bool,
+    /// Room on the disk at the last look.
+    room_bytes: u64,
     has_failed: bool,
     /// Where the next record that expires is looked for in `expiries`. Those before have ended.
     expiries_from: Vec<u8>,
@@ -200,6 +202,7 @@ impl LsmStorage {
         let mut store = Self {
             writer: Writer::start(trees.clone(), answers.clone())?,
             pending: Pending::new(&trees),
+            room_bytes: trees.room_bytes(),
             trees,
             readers,
             answers,
@@ -231,7 +234,6 @@ impl LsmStorage {
             durable: LogPosition::default(),
             is_writing: false,
             must_sync: false,
-            is_full: false,
             has_failed: false,
             expiries_from: Vec::new(),
             written_expiry: None,
@@ -365,7 +367,7 @@ impl LsmStorage {
         if self.has_failed {
             return Err(Error::LogFailed);
         }
-        if self.is_full && has_value {
+        if self.room_bytes < if has_value { ROOM_BYTES_MIN } else { DELETION_BYTES_MIN } {
             // The writer looks at the disk again.
             self.must_sync = true;
             return Err(Error::DiskFull);
@@ -418,8 +420,8 @@ impl LsmStorage {
     fn on_done(&mut self, done: Done) {
         self.loads.note(&done);
         match done {
-            Done::Written { through, is_durable, is_full, is_job, nanos } => {
-                self.is_full = is_full;
+            Done::Written { through, is_durable, room_bytes, is_job, nanos } => {
+                self.room_bytes = room_bytes;
                 self.is_writing &= !is_job;
                 if is_durable {
                     self.counters.sync_count += 1;

@@ -9,7 +9,7 @@ use super::fresh::Entry as Fresh;
 use super::loads::Name;
 use super::record::{self, RecordMeta, StoreState, Stored, Totals};
 use super::scan::ScannedRecord;
-use super::threads::{Job, Want};
+use super::threads::{DELETION_BYTES_MIN, Job, ROOM_BYTES_MIN, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
@@ -46,6 +46,7 @@ impl Records for LsmStorage {
         if let Some(known) = known.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
+            && self.room_bytes >= DELETION_BYTES_MIN
         {
             self.expire(token, key, known);
         }
@@ -224,7 +225,7 @@ impl Log for LsmStorage {
             cache_bytes: self.cache.bytes() + trees.database.cache_size(),
             buffer_bytes: self.fresh.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
-            full_count: u64::from(self.is_full),
+            full_count: u64::from(self.room_bytes < ROOM_BYTES_MIN),
             ..LogStats::default()
         })
     }
@@ -366,7 +367,7 @@ impl Keyspace for LsmStorage {
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
         self.cache.collect_expired(budget / 2, now);
-        if !self.may_expire(now) {
+        if !self.may_expire(now) || self.room_bytes < DELETION_BYTES_MIN {
             return 0;
         }
         let (found, next) = match self.expired(budget, now) {

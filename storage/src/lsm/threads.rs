@@ -32,7 +32,9 @@ use crate::disk::BellRope;
 /// Threads that read for all stores of a node.
 const READER_COUNT: usize = 8;
 /// The disk counts as full when it has less room than this: fjall does not survive a write that fails.
-const ROOM_BYTES_MIN: u64 = 512 << 20;
+pub(super) const ROOM_BYTES_MIN: u64 = 512 << 20;
+/// With less room, deletions are refused, too.
+pub(super) const DELETION_BYTES_MIN: u64 = 4 << 20;
 /// Time between two looks at the room on the disk.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts to make room on a full disk, and for the files that one of them writes.
@@ -101,6 +103,12 @@ impl Trees {
         let state = StoreState::decode(&bytes);
         // Damage of the bytes themselves is found before.
         state.map(Some).map_err(|_| io::Error::other("another version has written it").into())
+    }
+
+    /// Bytes that can be written to the disk. One that does not say has room.
+    pub(super) fn room_bytes(&self) -> u64 {
+        let room = rustix::fs::statvfs(self.records.path());
+        room.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
     }
 
     /// Removes all records.
@@ -240,7 +248,7 @@ pub(super) enum Done {
     Written {
         through: LogPosition,
         is_durable: bool,
-        is_full: bool,
+        room_bytes: u64,
         is_job: bool,
         nanos: u64,
     },
@@ -317,8 +325,8 @@ struct Writing {
     written: LogPosition,
     /// Time by which `written` must be on disk; `None` if it is.
     due_at: Option<Instant>,
-    /// When the room on the disk was looked at, and whether there was too little.
-    room: Option<(Instant, bool)>,
+    /// When the room on the disk was looked at, and its bytes.
+    room: Option<(Instant, u64)>,
     /// Up to where writes were when space was last reclaimed, and when that was.
     reclaimed: (LogPosition, Option<Instant>),
 }
@@ -384,27 +392,21 @@ impl Writing {
     fn tell(&mut self, is_durable: bool, is_job: bool, begun_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - begun_at).as_nanos()).unwrap_or(u64::MAX);
-        let is_full = match self.room {
-            Some((at, is_full)) if now - at < ROOM_INTERVAL => is_full,
+        let room_bytes = match self.room {
+            Some((at, room_bytes)) if now - at < ROOM_INTERVAL => room_bytes,
             _ => {
-                let is_full = self.is_full();
-                self.room = Some((Instant::now(), is_full));
-                is_full
+                let room_bytes = self.make_room();
+                self.room = Some((Instant::now(), room_bytes));
+                room_bytes
             }
         };
         let through = self.written;
-        self.answers.send(Done::Written { through, is_durable, is_full, is_job, nanos });
+        self.answers.send(Done::Written { through, is_durable, room_bytes, is_job, nanos });
     }
 
-    /// Bytes that can be written to the disk. One that does not say has room.
-    fn room_bytes(&self) -> u64 {
-        let room = rustix::fs::statvfs(self.trees.records.path());
-        room.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
-    }
-
-    /// Whether the disk is full, also after the space of what was deleted since the last look was made free.
-    fn is_full(&mut self) -> bool {
-        let room_bytes = self.room_bytes();
+    /// Returns the room on the disk. If that is too little, the space of recent deletions is made free first.
+    fn make_room(&mut self) -> u64 {
+        let room_bytes = self.trees.room_bytes();
         let (through, at) = self.reclaimed;
         // What is in memory is written to new files first, and fjall does not survive a write that fails.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
@@ -413,13 +415,13 @@ impl Writing {
             || through == self.written
             || at.is_some_and(|at| at.elapsed() < RECLAIM_INTERVAL)
         {
-            return room_bytes < ROOM_BYTES_MIN;
+            return room_bytes;
         }
         if let Err(error) = caught(|| self.trees.reclaim(room_bytes)) {
             tracing::warn!(%error, "the space of deleted records could not be made free");
         }
         self.reclaimed = (self.written, Some(Instant::now()));
-        self.room_bytes() < ROOM_BYTES_MIN
+        self.trees.room_bytes()
     }
 }
 

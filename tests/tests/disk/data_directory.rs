@@ -125,6 +125,12 @@ impl<'a> SmallDisk<'a> {
         mount.args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(path);
         mount.output().is_ok_and(|it| it.status.success()).then(|| Self(path))
     }
+
+    fn resize(&self, size: &str) {
+        let mut mount = std::process::Command::new("mount");
+        mount.args(["-o", &format!("remount,size={size}")]).arg(self.0);
+        assert!(mount.status().is_ok_and(|it| it.success()));
+    }
 }
 
 impl Drop for SmallDisk<'_> {
@@ -132,6 +138,35 @@ impl Drop for SmallDisk<'_> {
         // Lazily, as the node of a failed test may still use it.
         let _ = std::process::Command::new("umount").arg("-l").arg(self.0).status();
     }
+}
+
+#[test]
+fn lsm_starts_on_a_disk_without_room() {
+    let place = tempfile::tempdir().unwrap();
+    let path = place.path().join("disk");
+    let Some(disk) = SmallDisk::mount(&path) else {
+        gridkv_tests::process::say("SKIPPED: no file system can be mounted here");
+        return;
+    };
+    let open =
+        || Node::open(on_disk(Shape { cores: 1, shards: 1 }, &path.join("data")).storage("lsm"));
+    disk.resize("1g");
+    let node = open();
+    assert_eq!(node.connect().ask("SET kept 1"), ok());
+    node.stop();
+    disk.resize("8m");
+    assert!(std::fs::write(path.join("filler"), vec![0; 8 << 20]).is_err());
+
+    let node = open();
+    let mut client = node.connect();
+    for request in ["SET new 1", "DEL kept"] {
+        let reply = text(&client.ask(request));
+        assert!(reply.starts_with("DISKFULL "), "{request}: {reply}");
+    }
+    assert_eq!(text(&client.ask("GET kept")), "1");
+    disk.resize("1g");
+    gridkv_tests::until("writes are taken again", || client.ask("SET new 1") == ok());
+    node.stop();
 }
 
 #[test]
