@@ -305,6 +305,8 @@ impl Node {
     /// Returns `None` for a crash.
     fn draw_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
+            // The end of a core would also end a deadlock, before it is noticed.
+            0..6 if self.turn_count > self.answered_at + 500 => {}
             0..4 if self.options.has_disks => {
                 self.report.count("crashes");
                 return None;
