@@ -167,7 +167,7 @@ impl Transaction {
     }
 
     /// Whether all of it can run as one: no command takes several steps.
-    pub fn is_multi_key(&self) -> bool {
+    pub fn is_atomic(&self) -> bool {
         self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
     }
 

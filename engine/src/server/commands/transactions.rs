@@ -24,7 +24,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// The requests that a client has queued since MULTI.
 #[derive(Debug)]
 pub(crate) struct Multi {
-    pub(crate) block: Transaction,
+    pub(crate) transaction: Transaction,
     /// Whether a request was refused, so that EXEC runs none.
     pub(crate) is_broken: bool,
     /// Counts its memory while it is queued.
@@ -72,7 +72,7 @@ impl Watches {
 
 impl Multi {
     fn new(owner: &Owner) -> Self {
-        Self { block: Transaction::of_multi(), is_broken: false, share: owner.share() }
+        Self { transaction: Transaction::of_multi(), is_broken: false, share: owner.share() }
     }
 }
 

@@ -119,12 +119,12 @@ impl Session {
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
         if !multi.is_broken {
             if let Err(who) = multi.share.add(bytes) {
-                multi.block = Transaction::of_multi();
+                multi.transaction = Transaction::of_multi();
                 multi.share = state.owner(&self.client.user).share();
                 let text = format!("ERR too many bytes wait for EXEC for {who} (input_limit)");
                 return self.refuse(state, &Failure::text(text));
             }
-            multi.block.push(command, named, words);
+            multi.transaction.push(command, named, words);
         }
         if !self.is_mute() {
             Reply::new(self.replies.buffer(), self.client.protocol).simple("QUEUED");
@@ -136,28 +136,29 @@ impl Session {
         let Some(mut multi) = self.client.multi.take() else {
             return self.refuse(state, &Failure::text("ERR EXEC without MULTI"));
         };
-        multi.block.watches = self.client.watches.take();
+        multi.transaction.watches = self.client.watches.take();
         if multi.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return self.refuse(state, &Failure::text(text));
         }
         if !self.client.user.is_free() {
-            self.check_again(state, &mut multi.block);
+            self.check_again(state, &mut multi.transaction);
         }
-        self.run_transaction(state, multi.block);
+        self.run_transaction(state, multi.transaction);
     }
 
     /// Refuses the queued requests that the client's user may not send any more.
-    fn check_again(&self, state: &CoreState, block: &mut Transaction) {
-        for index in 0..block.request_count() {
-            let Err(denied) = self.client.user.check(block.named(index), &block.words(index))
+    fn check_again(&self, state: &CoreState, transaction: &mut Transaction) {
+        for index in 0..transaction.request_count() {
+            let Err(denied) =
+                self.client.user.check(transaction.named(index), &transaction.words(index))
             else {
                 continue;
             };
             let mut refusal = Vec::new();
             Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
             self.note_refusal(state, denied, "multi");
-            block.set_reply(index, refusal);
+            transaction.set_reply(index, refusal);
         }
     }
 
@@ -191,16 +192,18 @@ impl Session {
     }
 
     /// Runs a transaction as one, or in steps if that is not possible.
-    fn run_transaction(&mut self, state: &mut CoreState, mut block: Transaction) {
+    fn run_transaction(&mut self, state: &mut CoreState, mut transaction: Transaction) {
         // A request without keys can be answered by any node.
-        if (state.is_replicated() && block.keys().next().is_some()) || !block.is_multi_key() {
-            return self.run_apart(state, block);
+        if (state.is_replicated() && transaction.keys().next().is_some())
+            || !transaction.is_atomic()
+        {
+            return self.run_apart(state, transaction);
         }
-        block.rights = self.rights();
-        self.run_keyless(state, &mut block);
-        block.protocol = self.client.protocol;
+        transaction.rights = self.rights();
+        self.run_keyless(state, &mut transaction);
+        transaction.protocol = self.client.protocol;
         let reply_slot = self.reply_slot(self.replies.next_sequence());
-        let Some(Done { result, hold }) = state.core.transact(block, reply_slot) else {
+        let Some(Done { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.wait_alone(state, &[]), reply_slot);
         };
         state.counters.errors.count_reply(&result);
@@ -210,34 +213,34 @@ impl Session {
     }
 
     /// Runs the requests without keys.
-    fn run_keyless(&mut self, state: &mut CoreState, block: &mut Transaction) {
-        for index in 0..block.request_count() {
-            let command = block.command(index);
-            if command.keys.first > 0 || block.reply(index).is_some() {
+    fn run_keyless(&mut self, state: &mut CoreState, transaction: &mut Transaction) {
+        for index in 0..transaction.request_count() {
+            let command = transaction.command(index);
+            if command.keys.first > 0 || transaction.reply(index).is_some() {
                 continue;
             }
             let before = self.replies.buffer().len();
-            self.run(state, self.header(command, Token::MIN), &block.words(index));
+            self.run(state, self.header(command, Token::MIN), &transaction.words(index));
             let reply = self.replies.buffer().split_off(before);
-            block.set_reply(index, reply);
+            transaction.set_reply(index, reply);
         }
     }
 
     /// Runs a transaction in a cluster, or one with a command of several steps: as one change if it has only one key,
     /// otherwise request by request.
-    fn run_apart(&mut self, state: &mut CoreState, block: Transaction) {
+    fn run_apart(&mut self, state: &mut CoreState, transaction: Transaction) {
         if state.is_replicated()
-            && let Some(key) = only_key(&block)
+            && let Some(key) = only_key(&transaction)
         {
             let key = key.to_vec();
-            return self.run_as_change(state, block, &key);
+            return self.run_as_change(state, transaction, &key);
         }
-        if !block.is_multi() {
-            return self.run_handler(state, block.command(0), &block.words(0));
+        if !transaction.is_multi() {
+            return self.run_handler(state, transaction.command(0), &transaction.words(0));
         }
-        let refusal = if !block.watches.is_empty() && !block.is_multi_key() {
+        let refusal = if !transaction.watches.is_empty() && !transaction.is_atomic() {
             "WATCH does not hold for a transaction with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
-        } else if !block.watches.is_empty() {
+        } else if !transaction.watches.is_empty() {
             "WATCH holds in a cluster only for a transaction on the one key that is watched"
         } else if state.settings.cluster.is_multi_strict {
             "a transaction over several keys is not isolated in a cluster, and --multi strict refuses it"
@@ -245,9 +248,9 @@ impl Session {
             state.counters.unisolated += 1;
             if !self.is_mute() {
                 Reply::new(self.replies.buffer(), self.client.protocol)
-                    .array(block.request_count());
+                    .array(transaction.request_count());
             }
-            self.steps = Some(Steps::new(state, block.encode(), self.client.level));
+            self.steps = Some(Steps::new(state, transaction.encode(), self.client.level));
             return;
         };
         let text = format!("EXECABORT Transaction discarded because of: ERR {refusal}");
@@ -255,9 +258,9 @@ impl Session {
     }
 
     /// Runs a transaction on one key as one change of the key.
-    fn run_as_change(&mut self, state: &mut CoreState, mut block: Transaction, key: &[u8]) {
-        self.run_keyless(state, &mut block);
-        let words = words_of(&block, key, &self.client.user);
+    fn run_as_change(&mut self, state: &mut CoreState, mut transaction: Transaction, key: &[u8]) {
+        self.run_keyless(state, &mut transaction);
+        let words = words_of(&transaction, key, &self.client.user);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
         let command =
             command_of(b"gridkv", || Some(b"block")).expect("the command is in the table");
@@ -267,11 +270,11 @@ impl Session {
 }
 
 /// The only key of a transaction, if there is just one. A watched key must be the same.
-fn only_key(block: &Transaction) -> Option<&[u8]> {
-    if !block.is_multi_key() {
+fn only_key(transaction: &Transaction) -> Option<&[u8]> {
+    if !transaction.is_atomic() {
         return None;
     }
-    let mut keys = block.keys().map(|(key, _)| key);
+    let mut keys = transaction.keys().map(|(key, _)| key);
     let first = keys.next()?;
     keys.all(|key| key == first).then_some(first)
 }

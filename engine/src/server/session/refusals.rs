@@ -1,0 +1,96 @@
+//! Requests that are answered with an error before they begin.
+
+use gridkv_core::acl::denied::Denied;
+use gridkv_core::commands::absent::family_of;
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{Command, Flag, Run, text};
+use gridkv_core::resp::Reply;
+
+use super::{ATOMIC_WORD_COUNT_MAX, Session, WORD_COUNT_MAX, subscribing};
+use crate::runtime::CoreState;
+
+impl Session {
+    /// The reason why a client may not send a request, whoever its user is.
+    #[inline]
+    pub(super) fn obstacle(&self, command: &Command, word_count: usize) -> Option<Failure> {
+        if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
+            return Some(Failure::text("NOAUTH Authentication required."));
+        }
+        let has_keys = command.keys.first > 0 || matches!(command.run, Run::With);
+        if !has_keys && word_count > WORD_COUNT_MAX {
+            let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} words");
+            return Some(Failure::text(text));
+        }
+        if word_count > ATOMIC_WORD_COUNT_MAX && !matches!(command.run, Run::Each(_) | Run::With) {
+            let text = format!("ERR an atomic command has at most {ATOMIC_WORD_COUNT_MAX} words");
+            return Some(Failure::text(text));
+        }
+        if !command.takes(word_count) {
+            return Some(Failure::Arity(command.name.to_owned()));
+        }
+        let is_deaf = self.client.only_listens() && !subscribing::is_heard(command);
+        is_deaf.then(|| subscribing::deaf_to(command))
+    }
+
+    /// Answers a request whose command there is not.
+    pub(super) fn refuse_unknown(&mut self, state: &mut CoreState, arguments: &[&[u8]]) {
+        if is_http(arguments[0]) {
+            // The lines after it may be requests that a web page has chosen.
+            self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
+        } else {
+            self.refuse(state, &unknown_command(arguments));
+        }
+    }
+
+    /// Answers a request that the client's user may not send.
+    #[cold]
+    pub(super) fn deny(&mut self, state: &mut CoreState, denied: Denied) {
+        let failure = denied.failure(&self.client.user);
+        self.note_refusal(state, denied, "toplevel");
+        self.refuse(state, &failure);
+    }
+
+    pub(super) fn note_refusal(&self, state: &CoreState, denied: Denied, context: &'static str) {
+        state.node.users.refusals.note(
+            denied,
+            context,
+            Some(&*self.client.user),
+            self.client.address.in_redis(),
+            state.now,
+        );
+    }
+
+    pub(super) fn refuse(&mut self, state: &mut CoreState, failure: &Failure) {
+        state.counters.errors.count(failure.to_string());
+        if let Some(multi) = &mut self.client.multi {
+            multi.is_broken = true;
+        }
+        if !self.is_mute() {
+            Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
+        }
+    }
+}
+
+/// Whether a line is of a browser's request that can have a body.
+fn is_http(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+}
+
+/// Redis' error for an unknown command.
+fn unknown_command(arguments: &[&[u8]]) -> Failure {
+    let name = text(&arguments[0][..arguments[0].len().min(128)]);
+    if let Some(family) = family_of(&name) {
+        return Failure::text(format!(
+            "ERR unknown command '{name}': GridKV keeps strings, and no {family} (see clients.md)"
+        ));
+    }
+    let mut shown = String::new();
+    for argument in &arguments[1..] {
+        if shown.len() >= 128 {
+            break;
+        }
+        let room = 128 - shown.len();
+        shown.push_str(&format!("'{}' ", text(&argument[..argument.len().min(room)])));
+    }
+    Failure::text(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
+}
