@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{ok, text};
+use gridkv_tests::client::{bulk, encode, ok, text};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES, with};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
 fn number(value: &Value) -> i64 {
@@ -313,4 +313,21 @@ fn flush_never_splits_a_transaction() {
         });
         node.stop();
     }
+}
+
+/// The read is too large to be isolated and is served again, while the parser stands within the next request.
+#[test]
+fn declined_read_leaves_later_input_whole() {
+    let node = Node::on_two_cores();
+    let (mut client, keys, value) = (node.connect(), node.key_of_each_shard(), "v".repeat(5 << 20));
+    let (first, last) = (&keys[0], &keys[keys.len() - 1]);
+    assert_eq!(client.call(&["MSET", first, &value, last, &value]), ok());
+    let next = encode(&["ECHO", "next"]);
+    for cut in [2, 9, 16] {
+        client.send_raw(&[&encode(&["MGET", first, last]), &next[..cut]].concat());
+        assert!(client.reply() == Value::Array(vec![bulk(&value); 2]), "cut at {cut}");
+        client.send_raw(&next[cut..]);
+        assert_eq!(client.reply(), bulk("next"));
+    }
+    node.stop();
 }

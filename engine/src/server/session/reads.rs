@@ -8,6 +8,7 @@ use gridkv_core::commands::Command;
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot};
+use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Done;
 
@@ -124,6 +125,8 @@ impl Session {
         if reads.request_count() == 1 {
             self.reads = Reads::Declined;
         }
+        // It may be in the middle of a later request.
+        self.parser = Parser::new();
         let mut bytes = reads.encode();
         bytes.extend(self.steps.iter().flat_map(|steps| &steps.bytes[steps.at..]));
         self.steps = Some(Steps::new(state, bytes, self.client.level));
