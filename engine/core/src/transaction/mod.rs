@@ -29,6 +29,7 @@ use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply, encode_command};
+use crate::scripts::cache::digest;
 use crate::shard::Shard;
 use crate::shard::overlay::{KeyRecord, WriteSet, Written};
 
@@ -185,7 +186,14 @@ impl Transaction {
     /// The requests as a client would send them.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
-        (0..self.request_count()).for_each(|index| encode_command(&mut out, &self.words(index)));
+        for (index, Queued { named, .. }) in self.requests.iter().enumerate() {
+            let name = matches!(named.run, Run::Digest).then(|| digest(self.words(index)[1]));
+            let mut words = self.words(index);
+            if let Some(name) = &name {
+                (words[0], words[1]) = (named.name.as_bytes(), name.as_bytes());
+            }
+            encode_command(&mut out, &words);
+        }
         out
     }
 

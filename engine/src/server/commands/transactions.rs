@@ -159,6 +159,8 @@ async fn versions_of(
 pub(crate) fn may_be_queued(command: &Command) -> bool {
     !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot" | "gridkv|with")
         && !matches!(command.run, Run::Subscribe { .. })
+        // A transaction has one user, one protocol and one reply.
+        && !matches!(command.name, "auth" | "hello" | "client|reply")
 }
 
 /// Whether the command runs at once between MULTI and EXEC.

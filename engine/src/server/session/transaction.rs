@@ -107,13 +107,19 @@ impl Session {
     ) {
         if command.name == "watch" {
             // This error does not abort the transaction.
-            let out = self.replies.buffer();
-            return Reply::new(out, self.client.protocol)
-                .error("ERR WATCH inside MULTI is not allowed");
+            if !self.is_mute() {
+                Reply::new(self.replies.buffer(), self.client.protocol)
+                    .error("ERR WATCH inside MULTI is not allowed");
+            }
+            return;
         }
         if !may_be_queued(command) {
             let text = "ERR Command not allowed inside a transaction";
             return self.refuse(state, &Failure::text(text));
+        }
+        if command.name == "script|load" {
+            // A digest that is queued after it is looked up at once.
+            state.scripts.add(&state.node.scripts, words[2]);
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
@@ -139,6 +145,14 @@ impl Session {
         multi.transaction.watches = self.client.watches.take();
         if multi.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
+            return self.refuse(state, &Failure::text(text));
+        }
+        // Requests without keys run before the watches are checked.
+        let mut commands =
+            (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
+        let changes_node = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
+        if !multi.transaction.watches.is_empty() && commands.any(changes_node) {
+            let text = "EXECABORT Transaction discarded because of: ERR WATCH does not hold for administrative commands";
             return self.refuse(state, &Failure::text(text));
         }
         if !self.client.user.is_free() {
