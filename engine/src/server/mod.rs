@@ -517,9 +517,7 @@ impl Server {
         let Some(session) = sessions.find(|session| session.client.id == client_id) else {
             return false;
         };
-        if session.phase == Phase::Serving {
-            session.phase = Phase::Finishing;
-        }
+        session.finish();
         true
     }
 
@@ -528,9 +526,7 @@ impl Server {
         self.is_stopping = true;
         self.ring.stop_listening();
         for session in self.sessions.iter_mut().flatten() {
-            if session.phase == Phase::Serving {
-                session.phase = Phase::Finishing;
-            }
+            session.finish();
             if !session.is_queued {
                 session.is_queued = true;
                 self.queue.push(session.connection);

@@ -92,3 +92,25 @@ fn shutdown_cuts_no_command_in_two() {
     assert_eq!(client.reply(), ok());
     assert_eq!(stopping.join().unwrap(), Ok(()));
 }
+
+#[test]
+fn shutdown_lets_a_stepped_transaction_end() {
+    let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
+    if node.engine.core_count() < 2 {
+        return;
+    }
+    let mut client = node.connect();
+    let here = core_of_client(&node);
+    let (near, far) = (node.keys_of(here, 1).remove(0), node.keys_of(1 - here, 1).remove(0));
+    for line in ["MULTI", &format!("INCR {near}"), "DBSIZE", &format!("INCR {near}")] {
+        client.ask(line);
+    }
+    let (store, release) = (node.engine.handle().blocking(), hold_up(&node, far));
+    client.send(&["EXEC"]);
+    until("the first step has run", || store.get(&near).unwrap().is_some());
+    let stopping = std::thread::spawn(move || node.engine.shutdown());
+    until("the engine takes no calls", || store.get(&near) == Err(Error::Closed));
+    release.send(()).unwrap();
+    assert_eq!(client.reply(), Value::Array([1, 1, 2].map(Value::Integer).into()));
+    assert_eq!(stopping.join().unwrap(), Ok(()));
+}

@@ -331,3 +331,14 @@ fn declined_read_leaves_later_input_whole() {
     }
     node.stop();
 }
+
+#[test]
+fn reply_skip_mutes_one_whole_request() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    for skipped in ["NOSUCH", "GRIDKV WITH quorum INCR a"] {
+        client.send_raw(format!("CLIENT REPLY SKIP\r\n{skipped}\r\nECHO heard\r\n").as_bytes());
+        assert_eq!(client.reply(), bulk("heard"), "{skipped}");
+    }
+    node.stop();
+}

@@ -211,6 +211,7 @@ impl Session {
                     self.steps = Some(steps);
                     return (consumed, pause);
                 }
+                self.end_request();
             }
             let (done, pause) = self.serve(state, &input[consumed..]);
             consumed += done;
@@ -426,6 +427,7 @@ impl Session {
             self.replies.begin();
             let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
                 self.refuse_unknown(state, &arguments);
+                self.end_request();
                 continue;
             };
             self.client.last_command = command.name;
@@ -478,6 +480,13 @@ impl Session {
 
     /// Called when all parts of a request were begun.
     fn end_request(&mut self) {
+        if matches!(self.reads, Reads::Declined) {
+            self.reads = Reads::None;
+        }
+        // To the client all steps are one request.
+        if self.is_in_steps || self.steps.is_some() {
+            return;
+        }
         match self.client.reply_mode {
             ReplyMode::SkipNext => self.client.reply_mode = ReplyMode::Skip,
             ReplyMode::Skip => self.client.reply_mode = ReplyMode::On,
@@ -538,6 +547,14 @@ impl Session {
 
     fn is_mute(&self) -> bool {
         matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
+    }
+
+    /// Begins no further request. One that runs in steps or pieces comes to its end first.
+    pub(super) fn finish(&mut self) {
+        self.client.wants_close = true;
+        if self.phase == Phase::Serving && self.steps.is_none() && self.piecewise.is_none() {
+            self.phase = Phase::Finishing;
+        }
     }
 
     /// Sends an error, and closes the connection after it.

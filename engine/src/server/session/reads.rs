@@ -69,10 +69,7 @@ impl Session {
                 reads.push(command, command, words);
                 return true;
             }
-            Reads::Declined => {
-                self.reads = Reads::None;
-                return false;
-            }
+            Reads::Declined => return false,
         }
         if self.client.reply_mode != ReplyMode::On {
             return false;
