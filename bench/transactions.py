@@ -154,5 +154,7 @@ if __name__ == "__main__":
     directory, program, peer_program = sys.argv[1:] if len(sys.argv) == 4 else sys.exit(__doc__)
     node = [program, "--listen", "127.0.0.1:{port}", "--admin", "off"]
     compare(node, ["taskset", "-c", "0", peer_program, "--port", "{port}", "--save", ""])
-    with tempfile.TemporaryDirectory(dir=directory) as data:
-        read_from_disk(node + ["--data", data])
+    for cores in "12":
+        with tempfile.TemporaryDirectory(dir=directory) as data:
+            print(f"--cores {cores}:", end=" ")
+            read_from_disk(node + ["--data", data, "--cores", cores])
