@@ -103,6 +103,9 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     });
     core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
     for shard in core.shards.iter_mut() {
+        if config.max_memory.is_some() {
+            shard.set_memory_limit(config.max_memory, config.eviction);
+        }
         node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
         if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
             shard.set_changes(followed.open(shard.index(), bytes));

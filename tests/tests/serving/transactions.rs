@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok, text};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::until;
 
 fn number(value: &Value) -> i64 {

@@ -1,8 +1,8 @@
 //! The part of a transaction on one core, from its first lock to its report.
 //!
 //! ```text
-//!   locks -> Copying -> Copied -+-> Running -+-> Writing -> Reporting
-//!                               +-> Locked --+
+//!   locks -> Copying -> Copied -+-> Running -> (Voting) ----+-> Writing -> Reporting
+//!                               +-> Locked <-> (Preparing) -+
 //! ```
 //!
 //! Only the last core of a transaction runs it; the others stay locked until they get their writes.
@@ -20,9 +20,12 @@ use crate::job::Access;
 use crate::locks::{BranchId, Gated};
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
-    Execution, Participants, Report, TransactionId, TransactionStep,
+    BranchAddress, Execution, Participants, Report, TransactionId, TransactionStep, Vote,
 };
 use crate::wait::{DurablePoints, Wait, Waits};
+
+/// Transactions with longer replies go on one at a time, so that a core does not build many such replies at once.
+const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
@@ -30,7 +33,10 @@ enum BranchState {
     /// Waits until the copies are durable: no write elsewhere may depend on one that a crash could take back.
     Copied,
     Running,
+    /// Waits for the votes of the other cores.
+    Voting,
     Locked,
+    Preparing,
     Writing,
     /// Has unlocked, and waits until its writes are durable.
     Reporting,
@@ -45,6 +51,10 @@ struct Branch {
     /// While the transaction is on this core.
     execution: Option<Box<Execution>>,
     commit: Commit,
+    /// The branch that waits for its vote.
+    coordinator: Option<BranchAddress>,
+    /// The votes that it waits for.
+    votes_needed: usize,
     /// The locks, reads and logs that it waits for.
     awaited_count: usize,
     /// They keep the records in memory that were read for it.
@@ -76,12 +86,32 @@ impl Branches {
         }
     }
 
+    /// The branch that a message is for. It has gone on without the message if one of its cores has stopped.
+    fn in_state(&mut self, id: BranchId, state: BranchState) -> Option<&mut Box<Branch>> {
+        self.all.get_mut(&id).filter(|it| it.state == state)
+    }
+
+    pub(super) fn on_prepare(&mut self, id: BranchId, commit: Commit, coordinator: BranchAddress) {
+        let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
+        (branch.commit, branch.state) = (commit, BranchState::Preparing);
+        branch.coordinator = Some(coordinator);
+        self.runnable.push_back(id);
+    }
+
+    pub(super) fn on_vote(&mut self, id: BranchId, Vote { core, commit, refusal }: Vote) {
+        let Some(branch) = self.in_state(id, BranchState::Voting) else { return };
+        branch.execution.as_mut().expect("the last core has the transaction").stop(core).commit =
+            commit;
+        branch.failure = branch.failure.take().or(refusal);
+        branch.votes_needed -= 1;
+        if branch.votes_needed == 0 {
+            branch.state = BranchState::Writing;
+            self.runnable.push_back(id);
+        }
+    }
+
     pub(super) fn on_commit(&mut self, id: BranchId, commit: Commit) {
-        // Its locks are gone if one of its cores has stopped.
-        let Some(branch) = self.all.get_mut(&id).filter(|it| it.state == BranchState::Locked)
-        else {
-            return;
-        };
+        let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
         (branch.commit, branch.state) = (commit, BranchState::Writing);
         self.runnable.push_back(id);
     }
@@ -91,6 +121,11 @@ impl Branches {
         let orphans = self.all.iter().filter(|(_, branch)| branch.participants.contains(&core));
         for id in orphans.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.on_commit(id, Commit::default());
+            if let Some(branch) = self.in_state(id, BranchState::Voting) {
+                (branch.failure, branch.state) =
+                    (Some(Error::Interrupted.into()), BranchState::Writing);
+                self.runnable.push_back(id);
+            }
         }
     }
 
@@ -122,6 +157,8 @@ impl Core {
             tokens,
             execution: Some(execution),
             commit: Commit::default(),
+            coordinator: None,
+            votes_needed: 0,
             // The gate.
             awaited_count: 1,
             tickets: Vec::new(),
@@ -176,24 +213,37 @@ impl Core {
     fn advance(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
         let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
         if is_orphan && branch.state < BranchState::Writing {
-            branch.failure = Some(Error::Interrupted.into());
+            (branch.failure, branch.coordinator) = (Some(Error::Interrupted.into()), None);
         }
         while branch.awaited_count == 0 && branch.state != BranchState::Locked {
             if branch.state == BranchState::Reporting {
                 self.report(*branch);
                 return None;
             }
-            let next = branch.failure.take().map_or_else(|| self.step(&mut branch), Err);
+            let next = branch.failure.take().map_or_else(|| self.step(id, &mut branch), Err);
             branch.holds.extend(self.shards.take_holds());
             if next == Err(Failure::Store(Error::Busy)) {
                 self.pause(id, &mut branch);
                 break;
             }
             self.shards.forget_waits();
+            if let Some(to) = branch.coordinator.take() {
+                let vote = Vote {
+                    core: self.id,
+                    commit: std::mem::take(&mut branch.commit),
+                    refusal: next.err(),
+                };
+                self.send(to.core, TransactionStep::Vote(to.id, vote));
+                branch.state = BranchState::Locked;
+                break;
+            }
             branch.state = *next.as_ref().unwrap_or(&BranchState::Reporting);
             branch.failure = next.err();
             if branch.state == BranchState::Reporting {
                 self.unlock(&mut branch);
+            }
+            if branch.state == BranchState::Voting {
+                break;
             }
             branch.awaited_count = branch.holds.len();
             branch.holds.drain(..).for_each(|hold| self.commit_queue.branch(hold, id));
@@ -202,7 +252,11 @@ impl Core {
     }
 
     /// Does the work of the branch's state, and returns the next one.
-    fn step(&mut self, branch: &mut Branch) -> Result<BranchState, Failure> {
+    fn step(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
+        if branch.state == BranchState::Preparing {
+            branch.commit.prepare(&mut self.shards)?;
+            return Ok(BranchState::Locked);
+        }
         let Some(execution) =
             branch.execution.as_mut().filter(|_| branch.state != BranchState::Writing)
         else {
@@ -219,9 +273,27 @@ impl Core {
             return Ok(BranchState::Locked);
         }
         branch.state = BranchState::Running;
+        let is_large = |it: &Execution| it.progress.out.len() > LARGE_REPLY_BYTES;
+        let mut older =
+            self.branches.all.range(..id).filter(|(_, it)| it.state == BranchState::Running);
+        if is_large(execution) && older.any(|(_, it)| it.execution.as_deref().is_some_and(is_large))
+        {
+            return Err(Error::Busy.into());
+        }
         execution.run(&mut self.shards)?;
+        let needs_votes = execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.stop(self.id).commit);
-        Ok(BranchState::Writing)
+        if !needs_votes {
+            return Ok(BranchState::Writing);
+        }
+        for stop in execution.stops.iter_mut().filter(|stop| !stop.commit.is_empty()) {
+            let to = stop.branch.expect("a transaction runs with all its locks");
+            let (commit, from) =
+                (std::mem::take(&mut stop.commit), BranchAddress { core: self.id, id });
+            self.links.send(stop.core, TransactionStep::Prepare(to, commit, from));
+            branch.votes_needed += 1;
+        }
+        Ok(BranchState::Voting)
     }
 
     /// Lets a branch wait for the disk, or for the next turn if it lacks nothing.

@@ -272,3 +272,24 @@ fn set_that_has_expired_reads_no_record() {
     let effect = shard.end_dry_run();
     assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
 }
+
+#[test]
+fn full_store_refuses_the_whole_transaction() {
+    for (full, source, target) in [(0, "a", "b"), (1, "b", "a")] {
+        let mut pair = Pair::new(None);
+        pair.send(&format!("SET {source} 1"));
+        pair.settle();
+        for (id, core) in pair.cores.iter_mut().enumerate() {
+            let bytes = if id == full { 2 } else { 1 << 30 };
+            core.shards
+                .iter_mut()
+                .for_each(|it| it.set_memory_limit(Some(bytes), Eviction::Refuse));
+        }
+        pair.exec(&[&format!("RENAME {source} {target}")]);
+        pair.settle();
+        pair.send(&format!("GET {source}"));
+        pair.settle();
+        assert!(pair.replies[1].contains("because of: OOM"), "{}", pair.replies[1]);
+        assert_eq!(pair.replies[2], "$1 1");
+    }
+}

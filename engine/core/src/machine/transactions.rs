@@ -209,6 +209,10 @@ impl Core {
         match step {
             step if core != self.id => self.links.send(core, step),
             TransactionStep::Visit(execution) => self.on_visit(execution),
+            TransactionStep::Prepare(id, commit, from) => {
+                self.branches.on_prepare(id, commit, from);
+            }
+            TransactionStep::Vote(id, vote) => self.branches.on_vote(id, vote),
             TransactionStep::Commit(id, commit) => self.branches.on_commit(id, commit),
             TransactionStep::Report(report) => self.on_report(report),
         }

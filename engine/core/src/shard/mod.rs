@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{HybridClock, NodeId, ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_storage::replicated::Replicated;
-use gridkv_storage::{Durability, LogPosition, LogStats, Record, Stats, Storage, Ticket};
+use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
 
 use self::store::Lacks;
 use crate::account::Effort;
@@ -154,6 +154,8 @@ pub struct Shard {
     clock: HybridClock,
     now: WallTime,
     value_bytes_max: usize,
+    /// The bound of the store in bytes, if it has one.
+    memory_limit: Option<(u64, Eviction)>,
     /// Length of the longest value that any shard of the node was ever given, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
@@ -234,6 +236,7 @@ impl Shard {
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
             value_bytes_max,
+            memory_limit: None,
             longest_value,
             effort,
             scratch: Vec::new(),

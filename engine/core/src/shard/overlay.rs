@@ -185,6 +185,25 @@ impl Shard {
         admitted.map_err(|refused| self.refused(refused))
     }
 
+    /// Like [`Shard::admit`], for mutations that were admitted before. If others have taken their memory since, the store
+    /// goes beyond its bound by that much.
+    pub(crate) fn admit_again(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
+        let admitted = self.admit(mutations);
+        let (Err(Error::OutOfMemory { .. }), Some((bytes, eviction))) =
+            (&admitted, self.memory_limit)
+        else {
+            return admitted;
+        };
+        self.replicated.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
+        let admitted = self.admit(mutations);
+        self.replicated.store_mut().set_memory_limit(Some(bytes), eviction);
+        admitted
+    }
+
+    pub(crate) const fn has_memory_limit(&self) -> bool {
+        self.memory_limit.is_some()
+    }
+
     /// Applies mutations that were admitted. After a crash all of them are there, or none.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
         if !mutations.is_empty() {

@@ -433,6 +433,7 @@ impl Shard {
 
     pub fn set_memory_limit(&mut self, node_bytes_max: Option<u64>, eviction: Eviction) {
         let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.count));
+        self.memory_limit = shard_bytes_max.map(|bytes| (bytes, eviction));
         self.replicated.store_mut().set_memory_limit(shard_bytes_max, eviction);
     }
 }

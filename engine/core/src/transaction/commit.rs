@@ -1,5 +1,6 @@
 //! The writes of a transaction on one core, whose keys it has locked.
 
+use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 
 use crate::account::Effort;
@@ -8,6 +9,9 @@ use crate::shard::overlay::Written;
 use crate::shard::{Key, Shard};
 use crate::shards::{Shards, for_all};
 
+/// The mutations for each shard of a core.
+type ByShard<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
+
 #[derive(Default)]
 pub(crate) struct Commit {
     pub(super) writes: Vec<Written>,
@@ -15,6 +19,7 @@ pub(crate) struct Commit {
     pub(super) is_flush: bool,
     /// The writes that were applied, or the shards that were cleared.
     done_count: usize,
+    is_prepared: bool,
 }
 
 impl Commit {
@@ -41,7 +46,7 @@ impl Commit {
             return Ok(());
         }
         if self.done_count == 0 {
-            self.admit(shards)?;
+            self.done_count = self.begin(shards)?;
         }
         // Where no crash could divide them, many writes take several turns.
         if self.done_count < self.writes.len() {
@@ -60,8 +65,14 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards take their writes, and applies them if that has to be or can be done in this turn.
-    fn admit(&mut self, shards: &mut Shards) -> Result<(), Error> {
+    /// Checks that all shards would take their writes. Fails like [`Commit::resume`].
+    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<(), Error> {
+        self.admit(shards)?;
+        self.is_prepared = true;
+        Ok(())
+    }
+
+    fn admit(&self, shards: &mut Shards) -> Result<ByShard<'_>, Error> {
         if shards.have_logs() {
             // Some stores have to read whether a key exists.
             for_all(&self.writes, |it| {
@@ -69,14 +80,21 @@ impl Commit {
             })?;
         }
         let stamp = |shard: &mut Shard| shard.stamp(&self.writes);
-        let by_shard: SmallVec<[_; 1]> = shards.iter_mut().map(stamp).collect();
-        shards.iter_mut().zip(&by_shard).try_for_each(|(shard, its)| shard.admit(its))?;
+        let by_shard: ByShard<'_> = shards.iter_mut().map(stamp).collect();
+        let admit = if self.is_prepared { Shard::admit_again } else { Shard::admit };
+        shards.iter_mut().zip(&by_shard).try_for_each(|(shard, its)| admit(shard, its))?;
+        Ok(by_shard)
+    }
+
+    /// Admits the writes, and applies them if that has to be or can be done in this turn. Returns the number applied.
+    fn begin(&self, shards: &mut Shards) -> Result<usize, Error> {
+        let by_shard = self.admit(shards)?;
         if shards.have_logs() || turn_count(&self.writes) == self.writes.len() {
             shards.iter_mut().zip(&by_shard).for_each(|(shard, its)| shard.apply_all(its));
             shards.effort().add(self.writes.iter().map(cost).sum());
-            self.done_count = self.writes.len();
+            return Ok(self.writes.len());
         }
-        Ok(())
+        Ok(0)
     }
 }
 

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! It begins at its client's core, which costs no message, and then visits the others in the order of their numbers.
-//! So over two cores it takes one batch there and one back.
+//! So over two cores it takes one batch there and one back. Where stores can be full, the last core first asks the
+//! others whether they would take their writes (Prepare, Vote): the first phase of a two-phase commit.
 
 use std::ops::Range;
 
@@ -44,10 +45,26 @@ pub(crate) type Participants = SmallVec<[usize; 4]>;
 pub(crate) enum TransactionStep {
     /// Lock and copy the keys here, and go on.
     Visit(Box<Execution>),
+    /// Check these writes, and send them back with a vote.
+    Prepare(BranchId, Commit, BranchAddress),
+    /// For the last core.
+    Vote(BranchId, Vote),
     /// Write, unlock, and report if there was something to write.
     Commit(BranchId, Commit),
     /// For the client's core: the part of one core is durable, or has failed.
     Report(Report),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct BranchAddress {
+    pub(crate) core: usize,
+    pub(crate) id: BranchId,
+}
+
+pub(crate) struct Vote {
+    pub(crate) core: usize,
+    pub(crate) commit: Commit,
+    pub(crate) refusal: Option<Failure>,
 }
 
 pub(crate) struct Report {
@@ -236,6 +253,12 @@ impl Execution {
             commit.writes.push(write);
         }
         Ok(())
+    }
+
+    /// True when one core could refuse its writes after another has applied its own.
+    pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
+        (shards.have_logs() || shards.iter().any(Shard::has_memory_limit))
+            && self.stops.iter().filter(|stop| !stop.commit.writes.is_empty()).count() > 1
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {

@@ -14,7 +14,8 @@
 //! - A transaction waits for a lock only while it holds none on a core with a higher number. So there is no deadlock.
 //! - It has all its locks before it releases the first. So no client sees a part of it.
 //! - After a crash each shard has all of its writes, or none.
-//! - If one core refuses its writes after another has accepted them, the client is told that only a part was written.
+//! - A full store refuses all of it. Only if a disk fills or fails between a core's vote and its write is a part written,
+//!   and the client told so.
 
 pub(crate) mod commit;
 pub(crate) mod execution;

@@ -127,6 +127,8 @@ impl Connection {
     fn end(&self, number: usize, reply: &Value) {
         let (verdict, event) = match reply {
             Value::Error(text) => {
+                let is_torn = text.starts_with(b"UNKNOWN only a part was written: out of memory");
+                assert!(!is_torn, "a full store has taken a part of a transaction");
                 let code = String::from_utf8_lossy(
                     text.split(|it| *it == b' ').next().unwrap_or_default(),
                 );
