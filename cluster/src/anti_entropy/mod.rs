@@ -380,11 +380,8 @@ impl AntiEntropy {
         if reply.request != self.request || from != pass.peer {
             return;
         }
-        let ReplyKind::Compared { is_whole } = reply.kind else {
-            return pass.fail();
-        };
-        let answer = mutation.map(ComparisonAnswer::decode);
-        let Some(Ok(answer)) = answer else { return pass.fail() };
+        let ReplyKind::Compared { is_whole } = reply.kind else { return pass.fail() };
+        let Some(Ok(answer)) = mutation.map(ComparisonAnswer::decode) else { return pass.fail() };
         // A peer that is not whole may have lost deletions.
         let is_known = !is_whole && !needs_old;
         let passed_over = if is_whole { Version::ZERO } else { passed_over };

@@ -243,35 +243,29 @@ impl RemoteTarget {
         let (stop, start) = (AtomicBool::new(false), Instant::now());
         let measure_at = start + task.warmup;
         let timeline = Timeline::new(measure_at);
-        let drivers = connections
-            .into_iter()
-            .enumerate()
-            .map(|(thread, connections)| {
-                let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
-                let plan = Plan {
-                    address: Arc::clone(&self.address),
-                    commands: self.workload.commands.clone().into(),
-                    connections,
-                    pipeline,
-                    schedule,
-                    requests,
-                    measure_at,
-                    end,
-                    reply_timeout: self.options.reply_timeout,
-                    request_timeout: self.options.request_timeout,
-                    reconnect_for: self.options.reconnect_for,
-                    recorder: Recorder::feeding(timeline.feed()),
-                };
-                Driver::new(plan, &stop)
-            })
-            .collect::<Result<Vec<_>, Failure>>()?;
+        let mut drivers = Vec::new();
+        for (thread, connections) in connections.into_iter().enumerate() {
+            let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
+            let plan = Plan {
+                address: Arc::clone(&self.address),
+                commands: self.workload.commands.clone().into(),
+                connections,
+                pipeline,
+                schedule,
+                requests,
+                measure_at,
+                end,
+                reply_timeout: self.options.reply_timeout,
+                request_timeout: self.options.request_timeout,
+                reconnect_for: self.options.reconnect_for,
+                recorder: Recorder::feeding(timeline.feed()),
+            };
+            drivers.push(Driver::new(plan, &stop)?);
+        }
         let mut progress = Progress::new(task.goal);
         let (outcomes, server) = thread::scope(|scope| {
             let cpus = &self.client_cpus;
-            let pinned_to = |driver: Driver<'_>| {
-                pin(cpus)?;
-                Ok(driver.run())
-            };
+            let pinned_to = |driver: Driver<'_>| pin(cpus).map(|()| driver.run());
             let threads: Vec<_> =
                 drivers.into_iter().map(|it| scope.spawn(move || pinned_to(it))).collect();
             let observe = || {

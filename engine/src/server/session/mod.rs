@@ -446,11 +446,8 @@ impl Session {
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
             state.latencies.end(request.len(), reply_bytes, has_failed);
-            state.note_sizes(
-                Sizes { request_bytes: request.len(), reply_bytes },
-                &arguments,
-                &self.client,
-            );
+            let sizes = Sizes { request_bytes: request.len(), reply_bytes };
+            state.note_sizes(sizes, &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
                 state.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
