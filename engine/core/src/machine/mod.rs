@@ -271,6 +271,7 @@ impl Core {
     }
 
     /// True while a transaction holds a lock here, or waits for one.
+    #[inline]
     pub fn has_locks(&self) -> bool {
         !self.locks.is_idle()
     }
