@@ -43,8 +43,8 @@ pub enum Error {
     #[error("the key belongs to another shard")]
     WrongShard,
     /// The value must be read from disk first, or the store is still making room: in its log, or by eviction. Only a
-    /// [`Shard`](gridkv::Shard) returns this. A transaction then runs again, a closure of
-    /// `Handle::run_on`(gridkv::Handle::run_on) does not; all other calls wait. Not applied: try again.
+    /// [`Shard`](crate::shard::Shard) returns this. A transaction then runs again, a closure of
+    /// `Handle::run_on` does not; all other calls wait. Not applied: try again.
     #[error("the store has no room for the write at the moment: try again")]
     Busy,
     /// The value could not be read from disk. Other values may be readable. Not applied.
@@ -110,7 +110,7 @@ pub enum Error {
     /// A task on a core has panicked. Its earlier writes stay.
     #[error("the task has panicked")]
     TaskPanicked,
-    /// The call took longer than its limit (`Blocking::within`(gridkv::Blocking::within)).
+    /// The call took longer than its limit (`Blocking::within`).
     #[error("no answer in time{}", if *outcome == Outcome::Unknown { ": whether it was done is not known" } else { "" })]
     TimedOut {
         /// The outcome: a read has changed nothing; a write may have been applied, or be applied

@@ -7,7 +7,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_within(pattern, text, &mut steps).expect("the match has unlimited steps")
 }
 
-/// Like [`matches`], in at most `steps` steps, from which those that it has taken are subtracted. `None` if these do
+/// Like [`matches()`], in at most `steps` steps, from which those that it has taken are subtracted. `None` if these do
 /// not suffice.
 pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
     let (mut p, mut t) = (0, 0);

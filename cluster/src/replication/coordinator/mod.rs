@@ -114,7 +114,7 @@ pub enum CoordinatorOutput {
         /// The archived mutation.
         mutation: Archive,
     },
-    /// Read the sync log from this entry on for a peer, then call [`Coordinator::fed`].
+    /// Read the sync log from this entry on for a peer, then call [`Coordinator::on_log_read`].
     CatchUp {
         /// The peer that has missed writes.
         peer: NodeId,

@@ -100,7 +100,7 @@ pub enum AgreementOutput {
 pub enum Forming {
     /// Never: it joins the cluster of its seeds.
     Never,
-    /// After it has listened without hearing of a cluster: see [`LISTEN`].
+    /// After it has listened without hearing of a cluster: see [`LISTEN`](super::LISTEN).
     Unheard,
     /// At once: it was told to, and has no node to ask.
     AtOnce,

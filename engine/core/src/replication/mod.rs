@@ -9,12 +9,12 @@
 //!                        +--> handed to another node        own replicas <-- peers' asks
 //! ```
 //!
-//! - [`commands`]: turns clients' commands into operations
-//! - [`forwarding`]: hands changes to a node that proposes them better
-//! - [`clearing`]: removes keys here after they were removed from all nodes
-//! - [`comparing`]: finds copies that differ from those of peers, and repairs them
-//! - [`leaving`]: removes slots that other nodes keep
-//! - [`collecting`]: removes tombstones
+//! - `commands`: turns clients' commands into operations
+//! - `forwarding`: hands changes to a node that proposes them better
+//! - `clearing`: removes keys here after they were removed from all nodes
+//! - `comparing`: finds copies that differ from those of peers, and repairs them
+//! - `leaving`: removes slots that other nodes keep
+//! - `collecting`: removes tombstones
 //! - [`readiness`]: whether requests at `quorum` would be served
 //! - [`traces`]: times of single operations
 //!

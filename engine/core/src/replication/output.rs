@@ -26,12 +26,12 @@ pub struct Place {
 /// An action for the driver.
 #[expect(missing_docs, reason = "each variant's text explains its fields")]
 pub enum ReplicationOutput {
-    /// Send a message to a peer's replica. If it cannot be sent, call [`Replication::on_lost`] after
+    /// Send a message to a peer's replica. If it cannot be sent, call [`on_lost`](super::Replication::on_lost) after
     /// all outputs.
     Ask { to: Place, ask: Ask, mutation: Archive },
     /// Send an answer to a peer's coordinator.
     Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
-    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Replication::on_unsent`].
+    /// Send a command to a peer, which runs it. If it cannot be sent, call [`on_unsent`](super::Replication::on_unsent).
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a peer's command.
     CommandReply { link: LinkId, entry: Vec<u8> },

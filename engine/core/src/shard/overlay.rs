@@ -215,7 +215,7 @@ impl Shard {
     /// Runs `work`, and writes all its changes at once, or none if it fails. After a crash either all of them are
     /// there or none. `work` sees its own writes. A transaction inside another is a part of it.
     ///
-    /// The changes are as durable as the node's writes are, whatever [`SetOptions::durability`](gridkv::SetOptions)
+    /// The changes are as durable as the node's writes are, whatever [`SetOptions::durability`](super::SetOptions)
     /// says.
     ///
     /// # Errors
