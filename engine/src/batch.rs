@@ -192,6 +192,9 @@ impl Batch {
     /// Like [`Batch::run`], but blocks the calling thread.
     #[must_use]
     pub fn run_blocking(self) -> Vec<Result<BatchResult, Error>> {
+        if spin::is_core() {
+            return vec![Err(Error::OnCore); self.count];
+        }
         spin::blocked(|| block_on(self.run()))
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use gridkv_cluster::Version;
 use gridkv_core::error::{Error, Outcome};
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
 use gridkv_storage::{LogStats, Stats};
 
 use crate::changes::{BlockingChanges, ChangeCursor};
@@ -340,6 +340,19 @@ impl Blocking {
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
         self.wait(self.handle.update(key, change))
+    }
+
+    /// Blocking form of [`Handle::update_with`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::update_with`].
+    pub fn update_with<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        self.wait(self.handle.update_with(key, change))
     }
 
     /// Blocking form of [`Handle::run_on_all`].

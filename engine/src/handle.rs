@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
-use crate::spin;
+use crate::{closure, spin};
 
 /// The key of a call, how it is used, and the bytes that the call holds.
 pub(crate) struct KeyWork {
@@ -37,7 +37,8 @@ pub(crate) struct KeyWork {
 
 /// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
 ///
-/// After [`Engine::shutdown`](crate::Engine::shutdown) every call fails with [`Error::Closed`].
+/// A handle does not keep its [`Engine`](crate::Engine) open: once that is shut down or dropped, every call fails with
+/// [`Error::Closed`].
 #[derive(Clone)]
 pub struct Handle {
     node: Arc<Node>,
@@ -362,9 +363,7 @@ impl Handle {
     ///
     /// [`SnapshotError`]; nothing of the snapshot is left.
     pub async fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
-        if self.is_refused() {
-            return Err(Error::Closed.into());
-        }
+        self.check_usable()?;
         snapshot::start(self, name, None)?.await.unwrap_or_else(|_| Err(Error::Interrupted.into()))
     }
 
@@ -544,14 +543,22 @@ impl Handle {
         Ok(receiver)
     }
 
-    fn is_refused(&self) -> bool {
-        !self.outlasts_closing && self.node.closed.load(Ordering::Acquire)
+    /// Refuses a call that could never be answered.
+    #[inline]
+    fn check_usable(&self) -> Result<(), Error> {
+        if !self.outlasts_closing && self.node.closed.load(Ordering::Acquire) {
+            Err(Error::Closed)
+        } else if !self.node.process.is_current() {
+            Err(Error::Forked)
+        } else if closure::is_running() {
+            Err(Error::OnCore)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) async fn post(&self, core: usize, message: Message) -> Result<(), Error> {
-        if self.is_refused() {
-            return Err(Error::Closed);
-        }
+        self.check_usable()?;
         self.node.ports[core].post(message).await.map_err(|_| self.stopped(core))
     }
 

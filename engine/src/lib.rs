@@ -35,10 +35,9 @@
 //!
 //! # Failures
 //!
-//! Each [`Error`] says with [`Error::outcome`] whether a write may have taken effect. A panic on a
-//! core (in this crate, or in a closure given to [`Handle::run_on`]) ends only that core: calls for
-//! its keys fail with [`Error::CoreStopped`] and its clients are disconnected, while the other
-//! cores and the process go on.
+//! Each [`Error`] says with [`Error::outcome`] whether a write may have taken effect. A panic in a closure or
+//! a task of the service comes back as [`Error::Panicked`], and the store goes on. A panic in this crate or in a
+//! backend ends only its core: calls for its keys fail with [`Error::CoreStopped`], while the others go on.
 //!
 //! # Durability
 //!
@@ -56,6 +55,7 @@ mod admin;
 mod batch;
 mod blocking;
 mod changes;
+mod closure;
 mod cluster;
 mod config;
 mod cpus;
@@ -135,7 +135,7 @@ pub use crate::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::walk::{BlockingKeys, Keys, Page};
 pub use gridkv_core::error::{Error, Outcome};
 pub use gridkv_core::shard::{
-    Condition, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Versioned,
+    Condition, Current, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Update, Versioned,
 };
 pub use gridkv_core::walk::Cursor;
 
@@ -143,7 +143,6 @@ pub use gridkv_core::walk::Cursor;
 ///
 /// Dropping it shuts it down, like [`Engine::shutdown`].
 pub struct Engine {
-    // Dropped first, so that it does not ask cores that have ended.
     admin: Option<Admin>,
     threads: Threads,
 }
@@ -154,7 +153,21 @@ impl std::fmt::Debug for Engine {
     }
 }
 
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.stop_admin();
+    }
+}
+
 impl Engine {
+    /// Ends the admin port before the cores, so that it asks none that has ended.
+    fn stop_admin(&mut self) {
+        let admin = self.admin.take();
+        if !self.threads.node.process.is_current() {
+            std::mem::forget(admin);
+        }
+    }
+
     fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
         let admin = address.map(|address| Admin::start(address, self.handle())).transpose()?;
         self.admin = admin;
@@ -246,7 +259,7 @@ impl Engine {
     /// its loop within five more seconds, or does not close its stores within a minute; its thread is
     /// left behind.
     pub fn shutdown(mut self) -> Result<(), ShutdownError> {
-        self.admin = None;
+        self.stop_admin();
         self.threads.stop()
     }
 

@@ -8,9 +8,10 @@ use std::rc::Rc;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
 use gridkv_core::wait::{Done, DurablePoint};
 
+use crate::closure;
 use crate::handle::Handle;
 use crate::runtime::tasks::{ShardAccess, Stopping};
 
@@ -107,7 +108,7 @@ impl Local {
         mut work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         let key = key.as_ref();
-        let run = |shard: &mut Shard| Ok(shard.transaction(&mut work));
+        let run = |shard: &mut Shard| Ok(closure::transaction(shard, key, &mut work));
         match self.try_own(key, run).await {
             Some(result) => result?,
             None => self.handle.transaction(key, work).await,
@@ -122,9 +123,22 @@ impl Local {
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        let update = move |shard: &mut Shard, key: &[u8]| shard.update(key, &mut change);
+        self.update_with(key, closure::keeping_expiry(change)).await
+    }
+
+    /// Changes the value and the expiry of a key in one step: see [`Handle::update_with`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::update`].
+    pub async fn update_with<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
         self.apply(Access::Write, key.as_ref(), update).await
     }
 

@@ -23,6 +23,7 @@ use crate::config::rewrite::Changed;
 use crate::cpus::Places;
 use crate::events::Events;
 use crate::listen::ClientListener;
+use crate::runtime::fork::Process;
 use crate::runtime::mailbox::Port;
 use crate::server::commands::Handler;
 use crate::server::secure::TlsListener;
@@ -39,6 +40,7 @@ const RING: RingConfig =
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) changed: Changed,
+    pub(crate) process: Process,
     /// The node's part in a cluster, if it is in one.
     pub(crate) cluster: Option<ClusterNode>,
     pub(crate) ports: Vec<Port>,

@@ -26,6 +26,7 @@ pub mod cluster;
 pub mod crowd;
 pub mod data;
 pub mod durability;
+pub mod fragile;
 pub mod gated;
 pub mod model;
 pub mod node;

@@ -83,7 +83,8 @@ impl fmt::Display for Slot {
 }
 
 /// The part of a key that determines its slot.
-fn hash_tag(key: &[u8]) -> &[u8] {
+#[must_use]
+pub fn hash_tag(key: &[u8]) -> &[u8] {
     if !has_brace(key) {
         return key;
     }

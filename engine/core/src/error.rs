@@ -42,6 +42,11 @@ pub enum Error {
     /// The key belongs to another shard than the one that was used. Not applied.
     #[error("the key belongs to another shard")]
     WrongShard,
+    /// A key of a transaction has another hash tag than the key that the transaction was begun with. Not applied.
+    #[error(
+        "the keys of a transaction need one hash tag: put their common part in braces, as in `{{42}}:session`"
+    )]
+    WrongTag,
     /// The value must be read from disk first, or the store is still making room: in its log, or by eviction. Only a
     /// [`Shard`](crate::shard::Shard) returns this. A transaction then runs again, a closure of
     /// `Handle::run_on` does not; all other calls wait. Not applied: try again.
@@ -64,7 +69,7 @@ pub enum Error {
     #[error("only a part was written: {0}")]
     Partly(Box<Self>),
     /// The engine has been shut down, or was when the call was made. Not applied.
-    #[error("the engine is closed")]
+    #[error("the engine is closed: it was shut down, or its `Engine` was dropped")]
     Closed,
     /// The core that owns the key stopped after a panic before the call reached it. Not applied.
     #[error("core {core} has stopped; the others go on")]
@@ -104,12 +109,22 @@ pub enum Error {
     /// The engine keeps no changes to follow (`change_log`).
     #[error("no changes are kept: `change_log` says how many bytes of them there are to be")]
     NotFollowed,
-    /// A blocking call was made on one of the engine's cores, which would wait for itself. Not applied.
-    #[error("a core cannot wait for itself: use the futures of `Local` or `Handle` there")]
+    /// A core would wait for itself: a blocking call was made on it, or any call within a closure. Not applied.
+    #[error(
+        "a core cannot wait for itself: use the `Shard` in a closure, and await calls in a task"
+    )]
     OnCore,
-    /// A task on a core has panicked. Its earlier writes stay.
-    #[error("the task has panicked")]
-    TaskPanicked,
+    /// A closure or a task of the service has panicked on a core. The store goes on.
+    #[error("the closure or task has panicked: {message}")]
+    Panicked {
+        /// The message of the panic.
+        message: Box<str>,
+        /// An update or a transaction has written nothing. Other closures and tasks keep their earlier writes.
+        outcome: Outcome,
+    },
+    /// The process was forked after the engine was opened, and a child has none of its threads. Not applied.
+    #[error("the engine belongs to the parent of this process: open engines after `fork`")]
+    Forked,
     /// The call took longer than its limit (`Blocking::within`).
     #[error("no answer in time{}", if *outcome == Outcome::Unknown { ": whether it was done is not known" } else { "" })]
     TimedOut {
@@ -140,16 +155,17 @@ impl Error {
             Self::Interrupted
             | Self::NotDurable
             | Self::Partly(_)
-            | Self::TaskPanicked
             | Self::Unknown { .. }
             | Self::TopologyUnknown { .. } => Outcome::Unknown,
-            Self::TimedOut { outcome } => *outcome,
+            Self::TimedOut { outcome } | Self::Panicked { outcome, .. } => *outcome,
             Self::OutOfMemory { .. }
             | Self::KeyTooLarge { .. }
             | Self::ValueTooLarge { .. }
             | Self::NotAnInteger
             | Self::Overflow
             | Self::WrongShard
+            | Self::WrongTag
+            | Self::Forked
             | Self::OnCore
             | Self::NotFollowed
             | Self::Busy

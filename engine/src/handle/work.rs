@@ -3,19 +3,21 @@
 use std::panic::AssertUnwindSafe;
 
 use futures_lite::FutureExt;
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Outcome};
 use gridkv_core::job::{Access, Copies, JobHeader, repeatable_about};
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
 use super::Handle;
+use crate::closure;
 use crate::local::{Local, Spawned};
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 
 impl Handle {
     /// Runs `work` on the core that owns `key`, with the key's shard: any number of operations at
-    /// the cost of one hop. While it runs, the core does nothing else; a panic in it ends the core.
+    /// the cost of one hop. While it runs, the core does nothing else. After a panic in it ([`Error::Panicked`])
+    /// its earlier writes stay, except those of an unfinished [`Shard::transaction`].
     ///
     /// `work` cannot be run again, so the core blocks while it reads a value that is only on disk.
     /// Use this call for values in memory, and the single calls for the rest. The result is
@@ -35,7 +37,8 @@ impl Handle {
         }
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
-        self.on_any_key(core, move |shards| shards.of(token).reading_now(work)).await
+        let work = |shard: &mut Shard| closure::run(shard, work);
+        self.on_any_key(core, move |shards| shards.of(token).reading_now(work)).await?
     }
 
     /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None` deletes the key.
@@ -43,7 +46,7 @@ impl Handle {
     /// cluster, where the replicas agree on it ([`Consistency::Linearizable`](crate::Consistency::Linearizable)).
     ///
     /// `change` runs on the core. It is run again from its start when another write came first or a disk had to be
-    /// read, so it must have no other effects. A panic in it ends the core.
+    /// read, so it must have no other effects. After a panic in it ([`Error::Panicked`]) the key is unchanged.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -68,9 +71,23 @@ impl Handle {
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        let update = move |shard: &mut Shard, key: &[u8]| shard.update(key, &mut change);
+        self.update_with(key, closure::keeping_expiry(change)).await
+    }
+
+    /// Like [`Handle::update`], but `change` gets the time, and sets the expiry. The example `rate_limit` is a token
+    /// bucket that works the same on one node and in a cluster.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::set`].
+    pub async fn update_with<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
         self.on_owner(Access::Write, key.as_ref().to_vec(), update).await
     }
 
@@ -79,8 +96,8 @@ impl Handle {
     /// disk first, `work` is run again from its start once the value is there. So `work` must change nothing but the
     /// shard.
     ///
-    /// All its keys must belong to one shard. Keys with the same part in braces do, such as `{alice}:visits` and
-    /// `{alice}:seen`.
+    /// All its keys must have the hash tag of `key`: the same part in braces, such as `{alice}:visits` and
+    /// `{alice}:seen`. Others fail with [`Error::WrongTag`], however many shards there are.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -90,7 +107,7 @@ impl Handle {
     /// store.set("{bank}:alice", "100").await?;
     /// let pay = store.transaction("{bank}", |shard| {
     ///     if shard.increment(b"{bank}:alice", -30)? < 0 {
-    ///         return Err("she has not so much".into());
+    ///         return Err("insufficient funds".into());
     ///     }
     ///     shard.increment(b"{bank}:bob", 30)?;
     ///     Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())
@@ -118,7 +135,9 @@ impl Handle {
         }
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
-        let work = move |shards: &mut Shards| Ok(shards.of(token).transaction(&mut work));
+        let key = key.as_ref().to_vec();
+        let work =
+            move |shards: &mut Shards| Ok(closure::transaction(shards.of(token), &key, &mut work));
         let (job, answer) =
             repeatable_about(JobHeader::ANYTHING, Some(token), work, Copies::default());
         self.post(core, Message::Job(job)).await?;
@@ -150,7 +169,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`], [`Error::CoreStopped`]. The returned future fails with [`Error::TaskPanicked`], or
+    /// [`Error::Closed`], [`Error::CoreStopped`]. The returned future fails with [`Error::Panicked`], or
     /// with [`Error::Interrupted`] when the core stops before the task has ended.
     pub async fn spawn_on<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
@@ -166,7 +185,8 @@ impl Handle {
             let run = async move {
                 let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;
                 // The receiver may have been dropped.
-                let _ = sender.send(result.map_err(|_| Error::TaskPanicked));
+                let _ = sender
+                    .send(result.map_err(|panic| closure::panicked(&*panic, Outcome::Unknown)));
             };
             runtime.state.tasks.spawn_service(run);
         };
@@ -188,6 +208,9 @@ impl Handle {
         if self.is_replicated() {
             return Err(Error::Replicated);
         }
-        self.on_all_shards(Access::Any, work).await
+        self.on_all_shards(Access::Any, move |shard| closure::run(shard, &work))
+            .await?
+            .into_iter()
+            .collect()
     }
 }

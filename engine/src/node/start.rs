@@ -1,6 +1,7 @@
 //! Starts the cores of a node, and stops them in order.
 
 use std::io;
+use std::mem::take;
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -38,6 +39,7 @@ use crate::listen::{Listeners, SocketFile};
 use crate::local::Local;
 use crate::metrics::resident_bytes;
 use crate::runtime::clock::wall_time;
+use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
 use crate::runtime::tasks::{Urgency, start_heartbeat};
@@ -66,7 +68,7 @@ pub(crate) struct Threads {
     /// The core that runs on a thread of the service, if one does.
     hosted: Option<usize>,
     /// Removed when no core listens any more.
-    _socket_files: Vec<SocketFile>,
+    socket_files: Vec<SocketFile>,
     /// Dropped last, so that the data directory stays in use while a core runs.
     data: Option<Arc<Data>>,
 }
@@ -89,6 +91,17 @@ fn ports(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
     let bells = (0..core_count).map(|_| Doorbell::new());
     let bells = bells.collect::<Result<Vec<_>, _>>().map_err(|error| core_error(0, &error))?;
     Ok(bells.into_iter().map(|bell| Port::new(Arc::new(bell))).unzip())
+}
+
+/// The data directory, if the node needs one, and the number of shards.
+fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u16), OpenError> {
+    let shard_count = config
+        .shards
+        .unwrap_or_else(|| u16::try_from(core_count).expect("a mask has fewer processors"));
+    let needs_data = config.is_on_disk() || config.cluster.address.is_some();
+    let data = needs_data.then(|| Data::open(config, shard_count)).transpose()?;
+    let shard_count = data.as_ref().map_or(shard_count, Data::shard_count);
+    Ok((data.map(Arc::new), shard_count))
 }
 
 /// The key for computing tokens: the cluster's, or the data directory's, or a random one.
@@ -129,12 +142,7 @@ impl Threads {
         cpus::check_kernel()?;
         let places = cpus::choose(&config.cores)?;
         let core_count = places.cpus.len();
-        let shard_count = config
-            .shards
-            .unwrap_or_else(|| u16::try_from(core_count).expect("a mask has fewer processors"));
-        let needs_data = config.is_on_disk() || config.cluster.address.is_some();
-        let data = needs_data.then(|| Data::open(&config, shard_count)).transpose()?.map(Arc::new);
-        let shard_count = data.as_ref().map_or(shard_count, |data| data.shard_count());
+        let (data, shard_count) = open_data(&config, core_count)?;
         check_descriptors(core_count)?;
         let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
         let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
@@ -152,6 +160,7 @@ impl Threads {
         let users = config.users()?;
         let node = Arc::new(Node {
             changed: Changed::default(),
+            process: Process::current(),
             followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
             token_keys: TokenKeys::new(token_key(cluster.as_ref(), data.as_deref())),
             cluster,
@@ -183,7 +192,7 @@ impl Threads {
             config,
         });
         let hosted = is_host.then_some(core_count - 1);
-        let mut threads = Self { node, threads: Vec::new(), hosted, data, _socket_files: files };
+        let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files: files };
         let hosted = threads.start_cores(mailboxes, &sockets, registry, services)?;
         threads.node.note_startup();
         Ok((threads, hosted))
@@ -258,6 +267,16 @@ impl Threads {
     /// [`ShutdownError`] names the cores that have panicked and those that do not end. The threads
     /// of the latter are left behind.
     pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
+        if !self.node.process.is_current() {
+            // The threads, the files of sockets and the directory's lock stay the parent's.
+            std::mem::forget((
+                take(&mut self.threads),
+                take(&mut self.socket_files),
+                self.data.take(),
+            ));
+            std::mem::forget(Arc::clone(&self.node));
+            return Ok(());
+        }
         self.node.closed.store(true, Ordering::Release);
         self.drain();
         let mut panicked = Handle::new(&self.node).stopped_cores();
@@ -278,7 +297,7 @@ impl Threads {
             tracing::error!(core, "the thread that a core runs on gives it no time");
             hung.push(core);
         }
-        for (core, thread) in std::mem::take(&mut self.threads).into_iter().enumerate() {
+        for (core, thread) in take(&mut self.threads).into_iter().enumerate() {
             if !wait_for(core, &|| thread.is_finished()) {
                 tracing::error!(core, "a core does not end: its thread is left behind");
                 hung.push(core);

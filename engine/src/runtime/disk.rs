@@ -1,5 +1,4 @@
-//! The stores' disk operations, run by the data ring. This is the only file of this crate with
-//! unsafe code.
+//! The stores' disk operations, run by the data ring.
 
 use std::time::Duration;
 

@@ -27,6 +27,8 @@ pub(crate) mod counters;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
 mod error_counts;
+#[expect(unsafe_code, reason = "the C library is handed a function")]
+pub(crate) mod fork;
 pub(crate) mod host;
 pub(crate) mod hot_keys;
 pub(crate) mod latencies;

@@ -39,7 +39,7 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 
 use gridkv_cluster::Mutation;
 
-use super::item::{Item, used_bytes, write_item};
+use super::item::{Item, VALUE_ALIGNMENT, used_bytes, write_item};
 use super::processor::prefetch_line;
 
 /// Stamps are kept modulo this.
@@ -128,7 +128,7 @@ pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
 
 /// Layout of a page or of a large item.
 fn layout(bytes: usize) -> Layout {
-    Layout::from_size_align(bytes, 1).expect("an item is below 2 GiB")
+    Layout::from_size_align(bytes, VALUE_ALIGNMENT).expect("an item is below 2 GiB")
 }
 
 fn allocate(bytes: usize) -> usize {

@@ -19,7 +19,8 @@
 //!
 //! A tombstone with an expiry is a record that has ended and whose value was freed.
 //!
-//! Items are not aligned: unaligned reads cost nothing on present processors.
+//! Items are not aligned: unaligned reads cost nothing on present processors. Only behind a long header does the value
+//! begin at a multiple of 8, so that a service can use a large one in place, without a copy.
 
 use std::marker::PhantomData;
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance};
@@ -40,6 +41,7 @@ const FLAG_BITS: u32 = 3;
 const SHORT_BYTES: usize = 12;
 const LONG_BYTES: usize = 20;
 const EXPIRY_BYTES: usize = 6;
+pub(super) const VALUE_ALIGNMENT: usize = 8;
 
 const SHORT_KEY_BITS: u32 = 7;
 const SHORT_VALUE_BITS: u32 = 9;
@@ -112,6 +114,11 @@ impl Header {
     }
 
     #[inline]
+    const fn value_at(self) -> usize {
+        value_at(self.key_at() + self.key_len(), self.is_long())
+    }
+
+    #[inline]
     const fn is_tombstone(self) -> bool {
         let tombstone = if self.is_long() { LONG_TOMBSTONE } else { SHORT_TOMBSTONE };
         self.lens & tombstone == tombstone
@@ -128,6 +135,11 @@ impl Header {
             (self.lens & SHORT_TOMBSTONE) as usize
         }
     }
+}
+
+#[inline]
+const fn value_at(key_end: usize, is_long: bool) -> usize {
+    if is_long { key_end.next_multiple_of(VALUE_ALIGNMENT) } else { key_end }
 }
 
 const fn is_short(mutation: &Mutation<'_>) -> bool {
@@ -149,7 +161,7 @@ pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
         Some(value) => value.len(),
         None => 0,
     };
-    header + expiry + mutation.key.len() + value_len
+    value_at(header + expiry + mutation.key.len(), header == LONG_BYTES) + value_len
 }
 
 /// Writes the item of `mutation`.
@@ -176,7 +188,7 @@ pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
         let key_at = base.add(header.key_at());
         copy_nonoverlapping(mutation.key.as_ptr(), key_at, mutation.key.len());
         if let Some(value) = mutation.value {
-            copy_nonoverlapping(value.as_ptr(), key_at.add(mutation.key.len()), value.len());
+            copy_nonoverlapping(value.as_ptr(), base.add(header.value_at()), value.len());
         }
     }
 }
@@ -229,7 +241,7 @@ impl<'a> Item<'a> {
         if header.is_tombstone() {
             return None;
         }
-        Some(self.bytes(header.key_at() + header.key_len(), header.value_len()))
+        Some(self.bytes(header.value_at(), header.value_len()))
     }
 
     /// The version of the mutation that wrote the item.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 
-use gridkv::{Error, Outcome, Shard};
+use gridkv::{Error, Outcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
@@ -172,8 +173,7 @@ fn clients_are_spread_over_the_cores_evenly() {
 /// Ends the core that owns `key`.
 fn panic_on(node: &Node, key: &str) {
     let store = node.engine.handle().blocking();
-    let work = |_: &mut Shard| -> () { panic!("this core is to end: the test wants it") };
-    let result = store.run_on(key, work);
+    let result = store.set(key, POISON);
     assert_eq!(result, Err(Error::Interrupted));
     assert_eq!(Error::Interrupted.outcome(), Outcome::Unknown);
     until("the core's end is known", || node.engine.has_stopped_core());
@@ -181,7 +181,7 @@ fn panic_on(node: &Node, key: &str) {
 
 #[test]
 fn panic_ends_its_core_and_other_serves_on() {
-    let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
+    let node = Node::open(with(fragile(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;
     }
@@ -231,7 +231,7 @@ fn panic_ends_its_core_and_other_serves_on() {
 /// Clients of a dead core do not count against the limit.
 #[test]
 fn dead_cores_clients_free_the_limit() {
-    let node = Node::open(with(builder(SHAPES[1]), "max_clients", "4"));
+    let node = Node::open(with(fragile(builder(SHAPES[1])), "max_clients", "4"));
     if node.engine.core_count() < 2 {
         return;
     }
@@ -252,7 +252,7 @@ fn dead_cores_clients_free_the_limit() {
 #[test]
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
-        let node = Node::on_two_cores();
+        let node = Node::open(fragile(builder(SHAPES[1])));
         if node.engine.core_count() < 2 {
             return;
         }

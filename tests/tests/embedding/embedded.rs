@@ -8,6 +8,7 @@ use gridkv::{
     BatchResult, Builder, Condition, Cursor, Engine, Error, Eviction, Expiry, Handle, OpenError,
     Outcome, SetOptions, SetOutcome, Shard,
 };
+use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::until;
 
 /// Options for an engine that leaves no files.
@@ -161,7 +162,7 @@ fn walk_finds_each_key_that_stays_once() {
 
 #[test]
 fn engine_says_how_it_is() {
-    let engine = memory().cores(1).open().unwrap();
+    let engine = fragile(memory()).cores(1).open().unwrap();
     let store = engine.handle();
     assert_eq!(store.blocking().wait_ready(), Ok(()));
     assert!(store.blocking().health().unwrap().is_ready());
@@ -171,7 +172,7 @@ fn engine_says_how_it_is() {
         let store = store.clone();
         move || block_on(store.core_stopped())
     });
-    let panics = store.blocking().run_on("key", |_| -> () { panic!("on purpose") });
+    let panics = store.blocking().set("key", POISON);
     assert_eq!((panics, stopped.join().unwrap()), (Err(Error::Interrupted), 0));
     assert_eq!(store.blocking().get("key"), Err(Error::CoreStopped { core: 0 }));
     let health = store.blocking().health().unwrap();
@@ -290,16 +291,13 @@ fn no_call_is_left_waiting_when_engine_ends() {
 
 #[test]
 fn two_engines_in_one_process_are_independent() {
-    let (one, other) = (open(), memory().cores(1).open().unwrap());
+    let (one, other) = (open(), fragile(memory()).cores(1).open().unwrap());
     let (first, second) = (one.handle().blocking(), other.handle().blocking());
     first.set("key", "first").unwrap();
     second.set("key", "second").unwrap();
     assert_eq!(first.get("key"), Ok(Some(b"first".to_vec())));
     assert_eq!(second.get("key"), Ok(Some(b"second".to_vec())));
-    assert_eq!(
-        second.run_on("key", |_| -> () { panic!("the second is to end") }),
-        Err(Error::Interrupted)
-    );
+    assert_eq!(second.set("key", POISON), Err(Error::Interrupted));
     until("the second has ended", || other.has_stopped_core());
     assert_eq!(first.set("key", "still"), Ok(()));
     assert!(other.shutdown().is_err());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, LocalCore, OpenError, Shard, glommio};
 use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -114,11 +115,10 @@ fn local_core_runs_the_services_tasks() {
 
 #[test]
 fn local_cores_panic_spares_the_others() {
-    let mut core = builder(SHAPES[1]).open_local().unwrap();
+    let mut core = fragile(builder(SHAPES[1])).open_local().unwrap();
     let (store, key) = (core.engine().handle(), own_key(&core));
-    let work = |_: &mut Shard| -> () { panic!("this core is to end: the test wants it") };
     let other = store.clone();
-    let asks = std::thread::spawn(move || block_on(other.run_on(key, work)));
+    let asks = std::thread::spawn(move || block_on(other.set(key, POISON)));
     let stopped = loop {
         if let Err(error) = core.turn() {
             break error;

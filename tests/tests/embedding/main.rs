@@ -1,6 +1,7 @@
 //! The engine within a program: called from threads, from tasks, and from its own cores.
 
 mod changes;
+mod closures;
 mod cores;
 mod embedded;
 mod local_core;

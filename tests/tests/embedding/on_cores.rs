@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, SetOptions, SetOutcome, Shard, glommio};
+use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard, glommio};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
@@ -72,7 +72,10 @@ fn task_panics_alone_and_survives_dropped_handle() {
     let node = Node::on_one_core();
     let store = node.engine.handle();
     let task = store.spawn_on("key", |_| async { panic!("on purpose") });
-    assert_eq!(block_on(async { task.await?.await }), Err::<(), _>(Error::TaskPanicked));
+    assert_eq!(
+        block_on(async { task.await?.await }),
+        Err::<(), _>(Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown })
+    );
     drop(block_on(store.spawn_on("key", |local| async move { local.set("key", "value").await })));
     let mut client = node.connect();
     until("it is written", || client.ask("GET key") == bulk("value"));
@@ -169,7 +172,10 @@ fn panicking_task_leaves_the_shard_unchanged() {
         };
         local.with("key", |shard| shard.transaction(write))
     });
-    assert_eq!(block_on(async { task.await?.await }), Err(Error::TaskPanicked));
+    assert_eq!(
+        block_on(async { task.await?.await }),
+        Err(Error::Panicked { message: "on purpose".into(), outcome: Outcome::Unknown })
+    );
     let mut client = node.connect();
     assert_eq!(client.ask("GET key"), Value::Null);
     assert_eq!(client.ask("SET key whole"), ok());

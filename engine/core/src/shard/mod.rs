@@ -21,16 +21,21 @@ pub mod overlay;
 pub(crate) mod replica;
 mod snapshots;
 mod store;
+mod update;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::{HybridClock, NodeId, ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_storage::replicated::Replicated;
 use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
+use rkyv::util::AlignedVec;
+use smallvec::SmallVec;
 
 use self::store::Lacks;
+pub use self::update::{Current, Update};
 use crate::account::Effort;
 use crate::error::Error;
 use crate::reply_to::Source;
@@ -162,6 +167,8 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     effort: Effort,
     scratch: Vec<u8>,
+    /// A copy of the latest value that was wanted aligned, and is not so in the store.
+    aligned: AlignedVec,
     /// Whether the store has a log, and may have values on disk. The fields below are unused
     /// without one.
     has_log: bool,
@@ -183,6 +190,8 @@ pub struct Shard {
     hold: Option<LogPosition>,
     /// Where the current command writes, if not to the store.
     overlay: Option<Overlay>,
+    /// The hash tag that all keys of the current call must have.
+    tag: Option<SmallVec<[u8; 32]>>,
     /// Whether values on disk are read at once, and the values read so far.
     reads_now: bool,
     brought_in: Vec<Ticket>,
@@ -240,6 +249,7 @@ impl Shard {
             longest_value,
             effort,
             scratch: Vec::new(),
+            aligned: AlignedVec::new(),
             has_log: storage.log_stats().is_some(),
             is_followed: false,
             durability,
@@ -252,6 +262,7 @@ impl Shard {
             lacks: Lacks::default(),
             hold: None,
             overlay: None,
+            tag: None,
             reads_now: false,
             brought_in: Vec::new(),
             replicated: Replicated::new(storage, durability),
@@ -308,6 +319,7 @@ impl Shard {
         mut visit: impl FnMut(usize, Option<&[u8]>),
     ) -> Result<(), Error> {
         const BATCH: usize = 32;
+        keys.iter().try_for_each(|key| self.check_tag(key))?;
         // The keys of the first batch are checked by the tokens that it needs anyway.
         if keys.iter().skip(BATCH).any(|key| !self.owns(key)) {
             return Err(Error::WrongShard);
@@ -405,32 +417,6 @@ impl Shard {
         }
         self.write_or_remove(key, value, expires_at)?;
         Ok(SetOutcome::Written(self.latest()))
-    }
-
-    /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None`
-    /// deletes the key. Returns the second value that `change` returned. An unchanged value is not
-    /// written.
-    ///
-    /// # Errors
-    ///
-    /// As [`Shard::set`].
-    pub fn update<T>(
-        &mut self,
-        key: &[u8],
-        change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
-    ) -> Result<T, Error> {
-        let key = self.own(key)?;
-        let current = self.read(key)?;
-        let expires_at = current.and_then(|record| record.expires_at);
-        let (value, result) = change(current.map(|record| record.value));
-        if value.as_deref() == current.map(|record| record.value) {
-            return Ok(result);
-        }
-        match value {
-            Some(value) => self.write(key, &value, expires_at).map(|_| ())?,
-            None => self.remove(key).map(|_| ())?,
-        }
-        Ok(result)
     }
 
     /// Deletes `key`. Returns whether it had a value.
@@ -552,7 +538,26 @@ impl Shard {
         true
     }
 
+    /// Runs `work`, for which keys with another hash tag than that of `key` fail, whichever shard owns them.
+    #[doc(hidden)]
+    pub fn with_tag_of<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
+        self.tag = Some(hash_tag(key).into());
+        let result = work(self);
+        self.tag = None;
+        result
+    }
+
+    #[inline]
+    fn check_tag(&self, key: &[u8]) -> Result<(), Error> {
+        if self.tag.as_deref().is_none_or(|tag| tag == hash_tag(key)) {
+            Ok(())
+        } else {
+            Err(Error::WrongTag)
+        }
+    }
+
     fn own<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
+        self.check_tag(bytes)?;
         let key = self.key(bytes);
         if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }
     }

@@ -556,7 +556,7 @@ impl Shard {
 
     /// Cleans up after a panic of a call: its writes are dropped, and it waits for nothing.
     pub fn abandon(&mut self) {
-        self.overlay = None;
+        (self.overlay, self.tag) = (None, None);
         self.write_durability = self.durability;
         self.hold = None;
         self.reading_ends();

@@ -1,0 +1,130 @@
+//! Lends a value to the service's own code, aligned for zero-copy access, and writes what that code makes of it.
+
+use gridkv_cluster::WallTime;
+use rkyv::util::AlignedVec;
+
+use super::{Expiry, Shard};
+use crate::error::Error;
+
+/// Lent values begin at multiples of this.
+const ALIGNMENT: usize = 8;
+/// A larger buffer for copies is not used again.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// The state of a key, as the closure of an update sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Current<'a> {
+    /// The value, aligned to 8 bytes; `None` if there is none.
+    pub value: Option<&'a [u8]>,
+    /// When the value expires.
+    pub expires_at: Option<WallTime>,
+    /// The time of this node. It may be earlier than that of the last update, made by another node or before the clock
+    /// was set back.
+    pub now: WallTime,
+}
+
+/// The decision of an update.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update {
+    /// Writes nothing.
+    Keep,
+    /// Deletes the key.
+    Delete,
+    /// Writes this value, with this expiry.
+    Set(Vec<u8>, Expiry),
+}
+
+impl From<Option<Vec<u8>>> for Update {
+    /// A value keeps the expiry; `None` deletes.
+    fn from(value: Option<Vec<u8>>) -> Self {
+        value.map_or(Self::Delete, |value| Self::Set(value, Expiry::Keep))
+    }
+}
+
+impl Shard {
+    /// Like [`Shard::get`], but the value begins at a multiple of 8, as `rkyv::access` and casts to slices of numbers
+    /// need it. Values in memory of 512 bytes or more are lent in place; smaller ones may be copied.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::get`].
+    pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
+        let (key, mut buffer) = (self.own(key)?, self.take_buffer());
+        let found = self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
+        self.aligned = buffer;
+        match found {
+            Some(true) => Ok(self.look(key)?.map(|record| record.value)),
+            Some(false) => Ok(Some(&self.aligned)),
+            None => Ok(None),
+        }
+    }
+
+    /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None`
+    /// deletes the key. Returns the second value that `change` returned.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn update<T>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
+    ) -> Result<T, Error> {
+        self.update_with(key, |current| {
+            let (value, result) = change(current.value);
+            (value.into(), result)
+        })
+    }
+
+    /// Like [`Shard::update`], but `change` gets the time, and sets the expiry. A record that stays the same is not written.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::set`].
+    pub fn update_with<T>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Current<'_>) -> (Update, T),
+    ) -> Result<T, Error> {
+        let (key, now, mut buffer) = (self.own(key)?, self.now, self.take_buffer());
+        let record = self.read(key)?;
+        let value = record.map(|record| align(record.value, &mut buffer));
+        let current = Current { value, expires_at: record.and_then(|it| it.expires_at), now };
+        let (update, result) = change(current);
+        match update {
+            Update::Keep => {}
+            Update::Delete => drop(self.remove(key)?),
+            Update::Set(new, expiry) => {
+                let expires_at = match expiry {
+                    Expiry::Never => None,
+                    Expiry::Keep => current.expires_at,
+                    Expiry::After(duration) => Some(now + duration),
+                    Expiry::At(time) => Some(time),
+                };
+                if (Some(&new[..]), expires_at) != (value, current.expires_at) {
+                    self.write_or_remove(key, &new, expires_at)?;
+                }
+            }
+        }
+        self.aligned = buffer;
+        Ok(result)
+    }
+
+    fn take_buffer(&mut self) -> AlignedVec {
+        let buffer = std::mem::take(&mut self.aligned);
+        if buffer.capacity() > BUFFER_BYTES_MAX { AlignedVec::new() } else { buffer }
+    }
+}
+
+/// The value itself if it is aligned, or else a copy in `buffer`.
+fn align<'a>(value: &'a [u8], buffer: &'a mut AlignedVec) -> &'a [u8] {
+    if value.as_ptr().addr().is_multiple_of(ALIGNMENT) {
+        return value;
+    }
+    buffer.clear();
+    // A buffer that has never held a byte has no aligned address.
+    buffer.reserve(value.len().max(1));
+    buffer.extend_from_slice(value);
+    buffer
+}

@@ -1,0 +1,69 @@
+//! Runs the service's closures on a core, so that they can neither end it nor make it wait for itself.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use gridkv_core::error::{Error, Outcome};
+use gridkv_core::shard::{Current, Shard, Update};
+
+thread_local! {
+    static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread is within such a closure.
+#[inline]
+pub(crate) fn is_running() -> bool {
+    IS_RUNNING.get()
+}
+
+/// Runs a closure. A panic is returned as an error with this outcome.
+pub(crate) fn catch<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
+    let was_running = IS_RUNNING.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    IS_RUNNING.set(was_running);
+    result.map_err(|panic| panicked(&*panic, outcome))
+}
+
+pub(crate) fn panicked(panic: &dyn Any, outcome: Outcome) -> Error {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let message = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+    Error::Panicked { message: message.into(), outcome }
+}
+
+/// Runs a closure whose writes take effect one by one.
+pub(crate) fn run<T>(shard: &mut Shard, work: impl FnOnce(&mut Shard) -> T) -> Result<T, Error> {
+    catch(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.abandon())
+}
+
+pub(crate) fn update<T>(
+    shard: &mut Shard,
+    key: &[u8],
+    change: impl FnOnce(Current<'_>) -> (Update, T),
+) -> Result<T, Error> {
+    shard.update_with(key, |current| match catch(Outcome::NotApplied, || change(current)) {
+        Ok((update, result)) => (update, Ok(result)),
+        Err(error) => (Update::Keep, Err(error)),
+    })?
+}
+
+/// Turns the closure of `update` into one for `update_with`.
+pub(crate) fn keeping_expiry<T>(
+    mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T),
+) -> impl FnMut(Current<'_>) -> (Update, T) {
+    move |current| {
+        let (value, result) = change(current.value);
+        (value.into(), result)
+    }
+}
+
+/// Runs a transaction on the keys with the hash tag of `key`.
+pub(crate) fn transaction<T, E: From<Error>>(
+    shard: &mut Shard,
+    key: &[u8],
+    work: impl FnOnce(&mut Shard) -> Result<T, E>,
+) -> Result<T, E> {
+    shard.with_tag_of(key, |shard| {
+        shard.transaction(|shard| catch(Outcome::NotApplied, || work(shard))?)
+    })
+}

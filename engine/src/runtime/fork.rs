@@ -1,0 +1,31 @@
+//! Notices that the process has forked. A child has the memory of an engine, but none of its threads.
+//!
+//! Asking the kernel for the process id would cost more than a read of a key.
+
+use std::sync::Once;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
+
+/// The process in which something was made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Process(u64);
+
+impl Process {
+    pub(crate) fn current() -> Self {
+        extern "C" fn in_child() {
+            FORK_COUNT.fetch_add(1, Ordering::Relaxed);
+        }
+        static REGISTERED: Once = Once::new();
+        REGISTERED.call_once(|| {
+            // SAFETY: the handler only changes an atomic, which is allowed between a fork and an exec.
+            unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
+        });
+        Self(FORK_COUNT.load(Ordering::Relaxed))
+    }
+
+    #[inline]
+    pub(crate) fn is_current(self) -> bool {
+        self.0 == FORK_COUNT.load(Ordering::Relaxed)
+    }
+}

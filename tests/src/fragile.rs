@@ -1,0 +1,50 @@
+//! A backend in memory with a bug: it panics when it is given one value. That ends its core.
+
+use ambassador::Delegate;
+use gridkv::Builder;
+use gridkv::storage::backend::parts::*;
+use gridkv::storage::{Backend, MemoryStorage, Retention};
+
+/// The value that ends the core of its key.
+pub const POISON: &[u8] = b"this core is to end";
+
+/// Makes an engine use this backend.
+#[must_use]
+pub fn fragile(builder: Builder) -> Builder {
+    let backend = Backend::new(Retention::Process, |options| {
+        Ok(Box::new(Fragile(MemoryStorage::new(options))))
+    });
+    builder.register_backend("fragile", backend).storage("fragile")
+}
+
+#[derive(Delegate)]
+#[delegate(Log)]
+#[delegate(Replicable)]
+#[delegate(Keyspace)]
+struct Fragile(MemoryStorage);
+
+impl Records for Fragile {
+    fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
+        self.0.get(token, key, now)
+    }
+
+    fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
+        self.0.peek(token, key, now)
+    }
+
+    fn apply(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+    ) -> Result<Applied, Error> {
+        assert!(mutation.value != Some(POISON), "the test wants this core to end");
+        self.0.apply(token, mutation, now)
+    }
+
+    fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+        self.0.admit(mutations, now)
+    }
+
+    fn prefetch(&self, _: &[Token]) {}
+}

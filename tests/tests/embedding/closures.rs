@@ -1,0 +1,130 @@
+//! Closures of the service: what they see, and what their mistakes cost.
+
+use std::time::Duration;
+
+use futures_lite::future::block_on;
+use gridkv::{Engine, Error, Expiry, Outcome, Shard, Update};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
+
+fn panicked(outcome: Outcome) -> Result<(), Error> {
+    Err(Error::Panicked { message: "on purpose".into(), outcome })
+}
+
+fn write_and_panic(shard: &mut Shard) -> Result<(), Error> {
+    shard.set(b"key", b"half")?;
+    panic!("on purpose")
+}
+
+#[test]
+fn panic_drops_staged_writes_and_spares_the_store() {
+    for storage in ["memory", "file", "lsm"] {
+        let directory = tempfile::tempdir().unwrap();
+        let node = Node::open(builder(SHAPES[0]).storage(storage).data(directory.path()));
+        let store = node.engine.handle().blocking();
+        store.set("key", "whole").unwrap();
+        let nested = |shard: &mut Shard| shard.transaction(write_and_panic);
+        assert_eq!(store.update("key", |_| panic!("on purpose")), panicked(Outcome::NotApplied));
+        assert_eq!(store.transaction("key", write_and_panic), panicked(Outcome::NotApplied));
+        assert_eq!(store.transaction("key", nested), panicked(Outcome::NotApplied));
+        assert_eq!(store.run_on("key", nested).map(drop), panicked(Outcome::Unknown));
+        assert_eq!(store.run_on_all(nested).map(drop), panicked(Outcome::Unknown));
+        assert_eq!(store.take("key"), Ok(Some(b"whole".to_vec())));
+        assert_eq!(store.increment("another tag", 1), Ok(1));
+        node.stop();
+    }
+}
+
+#[test]
+fn future_polled_in_a_closure_fails_at_once() {
+    let node = Node::on_one_core();
+    let (store, inner) = (node.engine.handle().blocking(), node.engine.handle());
+    store.set("key", "value").unwrap();
+    let calls =
+        move |_: &mut Shard| (block_on(inner.get("key")), inner.batch().get("key").run_blocking());
+    assert_eq!(store.run_on("key", calls), Ok((Err(Error::OnCore), vec![Err(Error::OnCore)])));
+    node.stop();
+}
+
+/// With one shard all keys would be at hand, so that the mistake would only show on a larger machine.
+#[test]
+fn transaction_refuses_other_tags_on_any_layout() {
+    for shape in SHAPES {
+        let node = Node::start(shape);
+        let store = node.engine.handle().blocking();
+        let write = |keys: [&'static str; 2]| {
+            store.transaction(keys[0], move |shard| {
+                keys.iter().try_for_each(|key| shard.set(key.as_bytes(), b"1"))
+            })
+        };
+        assert_eq!(write(["session:1", "bucket:1"]), Err(Error::WrongTag));
+        assert_eq!(store.get("session:1"), Ok(None));
+        assert_eq!(write(["session:{1}", "{1}:bucket"]), Ok(()));
+        let read = store.transaction("{1}", |shard| shard.get_many(&[b"{2}"], |_, _| {}));
+        assert_eq!(read, Err(Error::WrongTag));
+        node.stop();
+    }
+}
+
+#[test]
+fn update_gets_the_time_and_sets_the_expiry() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let node = Node::on_one_core();
+    let store = node.engine.handle().blocking();
+    let set = |expiry| {
+        store
+            .update_with("key", move |it| (Update::Set(vec![1], expiry), (it.now, it.expires_at)))
+            .unwrap()
+    };
+    let (now, _) = set(Expiry::After(HOUR));
+    assert_eq!(set(Expiry::Keep).1, Some(now + HOUR));
+    assert_eq!(set(Expiry::Never).1, Some(now + HOUR));
+    assert_eq!(set(Expiry::At(now)).1, None);
+    assert_eq!(store.get("key"), Ok(None));
+    node.stop();
+}
+
+#[test]
+fn values_are_aligned_and_large_ones_not_copied() {
+    let check = |shard: &mut Shard| {
+        for (key_len, len) in
+            (0..140).flat_map(|it| [0, 1, 64, 511, 512, 700, 9_001].map(|len| (it, len)))
+        {
+            let (key, value) =
+                (vec![b'k'; key_len], (0..=250).cycle().take(len).collect::<Vec<u8>>());
+            shard.set(&key, &value)?;
+            let stored = shard.get(&key)?.unwrap().as_ptr();
+            let aligned = shard.get_aligned(&key)?.unwrap();
+            assert!(aligned == value && aligned.as_ptr().addr() % 8 == 0);
+            assert!(len < 512 || aligned.as_ptr() == stored);
+            assert_eq!(shard.update(&key, |it| (Some(value), it.unwrap().as_ptr().addr() % 8))?, 0);
+        }
+        Ok::<_, Error>(())
+    };
+    let node = Node::on_one_core();
+    assert_eq!(node.engine.handle().blocking().run_on("", check), Ok(Ok(())));
+    node.stop();
+}
+
+#[test]
+fn forked_child_fails_and_spares_the_parent() {
+    let directory = tempfile::tempdir().unwrap();
+    let open =
+        || with(Engine::builder().cores(1).data(directory.path()), "admin", "127.0.0.1:0").open();
+    let engine = open().unwrap();
+    let store = engine.handle().blocking();
+    store.set("key", "value").unwrap();
+    // SAFETY: the child takes no lock but the allocator's, which the C library hands over in order.
+    let child = unsafe { libc::fork() };
+    if child == 0 {
+        let errors = [store.get("key").err(), store.delete("key").err()];
+        let is_right = errors == [const { Some(Error::Forked) }; 2] && engine.shutdown().is_ok();
+        // SAFETY: it ends the child, without the handlers of the parent.
+        unsafe { libc::_exit(i32::from(!is_right)) };
+    }
+    let mut status = -1;
+    // SAFETY: `status` outlives the call.
+    unsafe { libc::waitpid(child, &raw mut status, 0) };
+    assert_eq!(status, 0);
+    assert!(open().is_err(), "the directory is still locked");
+    assert_eq!(store.take("key"), Ok(Some(b"value".to_vec())));
+}
