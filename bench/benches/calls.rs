@@ -177,7 +177,7 @@ fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Res
     };
     note("`LocalCore`: get", timed(keys, get)?);
     note("`LocalCore`: set", timed(keys, set)?);
-    note("`LocalCore::turn`, with nothing to do", timed(keys, |_| core.turn().map(drop))?);
+    note("`LocalCore::poll`, with nothing to do", timed(keys, |_| core.poll().map(drop))?);
     drop(local);
     core.shutdown()?;
     Ok(())

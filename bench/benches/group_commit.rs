@@ -29,7 +29,7 @@ use gridkv::storage::file::{FileStorage, Setup};
 use gridkv::storage::{
     DiskOptions, Durability, Error, Eviction, Options, Registry, Storage, Tombstones,
 };
-use gridkv::{Instant, Mutation, NodeId, ShardRange, Timestamp, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, NodeId, ShardRange, Timestamp, Version, WallTime};
 
 const MUTATION_COUNTS: [u64; 3] = [1, 16, 256];
 const KEY_COUNT: u64 = 10_000;

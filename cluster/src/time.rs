@@ -46,6 +46,22 @@ impl Add<Duration> for Instant {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallTime(u64);
 
+#[expect(clippy::disallowed_types, reason = "a conversion reads no clock")]
+impl From<std::time::SystemTime> for WallTime {
+    /// Rounds down to whole milliseconds, and into the range from 1970 to [`WallTime::MAX`].
+    fn from(time: std::time::SystemTime) -> Self {
+        let since_epoch = time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        Self::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+#[expect(clippy::disallowed_types, reason = "a conversion reads no clock")]
+impl From<WallTime> for std::time::SystemTime {
+    fn from(time: WallTime) -> Self {
+        std::time::UNIX_EPOCH + Duration::from_millis(time.0)
+    }
+}
+
 impl WallTime {
     /// The beginning of 1970.
     pub const EPOCH: Self = Self(0);

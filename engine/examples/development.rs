@@ -33,7 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(blocking.get("cart:ada")?.as_deref(), Some(&b"tea\ncups\n"[..]));
     // A cart that is not used expires. For a test, an expiry that has passed is as good as half an
     // hour.
-    let ended = SetOptions { expiry: Expiry::After(Duration::ZERO), ..SetOptions::default() };
+    let ended = SetOptions::default().with_expiry(Expiry::After(Duration::ZERO));
     blocking.set_with("cart:ada", "tea", ended)?;
     assert_eq!(blocking.get("cart:ada")?, None);
 

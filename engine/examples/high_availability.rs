@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     write_for(Duration::from_millis(300))?;
 
     // Reads its own copies, without asking the other nodes.
-    let back = third.handle().at(Consistency::One).blocking();
+    let back = third.handle().with_consistency(Consistency::One).blocking();
     back.wait_ready()?;
     let keys = (0..written).map(|number| format!("order:{number}"));
     let is_there = |key: &String| matches!(back.get(key), Ok(Some(_)));

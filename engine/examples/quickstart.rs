@@ -19,11 +19,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(store.get("user:1:name")?.as_deref(), Some(&b"Ada"[..]));
 
     // A session that expires by itself, written only if it does not exist already.
-    let once = SetOptions {
-        condition: Condition::Absent,
-        expiry: Expiry::After(Duration::from_secs(30)),
-        ..SetOptions::default()
-    };
+    let once = SetOptions::default()
+        .with_condition(Condition::Absent)
+        .with_expiry(Expiry::After(Duration::from_secs(30)));
     let first = store.set_with("session:1", "open", once.clone())?;
     let second = store.set_with("session:1", "open", once)?;
     assert!(matches!(first, SetOutcome::Written(_)));

@@ -33,8 +33,7 @@ fn unknown() -> (StatusCode, String) {
 
 /// Begins a session, and returns its name.
 async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Answer {
-    let options =
-        SetOptions { expiry: LIFETIME, condition: Condition::Absent, ..SetOptions::default() };
+    let options = SetOptions::default().with_expiry(LIFETIME).with_condition(Condition::Absent);
     loop {
         let session = format!("{:032x}", fastrand::u128(..));
         let set = store.set_with(format!("session:{session}"), user.clone(), options.clone());

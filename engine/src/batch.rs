@@ -30,6 +30,7 @@ enum Operation {
 
 /// The result of one operation of a [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum BatchResult {
     /// The value read by [`Batch::get`].
     Value(Option<Vec<u8>>),

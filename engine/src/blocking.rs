@@ -8,14 +8,15 @@ use futures_lite::future::block_on;
 use gridkv_cluster::Version;
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
+use gridkv_core::walk::Cursor;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::changes::{BlockingChanges, ChangeCursor};
 use crate::handle::Handle;
-use crate::health::Health;
+use crate::health::{ClusterMember, Health};
 use crate::snapshot::{SnapshotError, SnapshotInfo};
 use crate::spin;
-use crate::walk::BlockingKeys;
+use crate::walk::{BlockingKeys, Page};
 
 /// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
 /// [`Error::OnCore`].
@@ -43,14 +44,14 @@ impl Blocking {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
-    /// let store = engine.handle().blocking().within(Duration::from_millis(50));
+    /// let store = engine.handle().blocking().with_timeout(Duration::from_millis(50));
     /// assert_eq!(store.get("key")?, None);
     /// # engine.shutdown()?;
     /// # Ok(())
     /// # }
     /// ```
     #[must_use]
-    pub fn within(&self, limit: Duration) -> Self {
+    pub fn with_timeout(&self, limit: Duration) -> Self {
         Self { limit: Some(limit), ..self.clone() }
     }
 
@@ -256,6 +257,33 @@ impl Blocking {
     /// As [`Handle::health`].
     pub fn health(&self) -> Result<Health, Error> {
         self.read(self.handle.health())
+    }
+
+    /// Blocking form of [`Handle::scan`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::scan`].
+    pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<Page, Error> {
+        self.read(self.handle.scan(from, prefix))
+    }
+
+    /// Blocking form of [`Handle::members`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::members`].
+    pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
+        self.read(self.handle.members())
+    }
+
+    /// Blocking form of [`Handle::metrics`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::metrics`].
+    pub fn metrics(&self) -> Result<String, Error> {
+        self.read(self.handle.metrics())
     }
 
     /// Blocking form of [`Handle::wait_ready`].

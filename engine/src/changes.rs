@@ -181,7 +181,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFollowed`] when the engine keeps no changes.
+    /// [`Error::ChangeLogOff`] when the engine keeps no changes.
     ///
     /// [`Builder::change_log`]: crate::Builder::change_log
     pub fn changes(&self) -> Result<Changes, Error> {
@@ -231,7 +231,7 @@ impl fmt::Debug for Changes {
 impl Changes {
     /// Follows a node's changes from now on.
     fn of(node: &Arc<Node>) -> Result<Self, Error> {
-        let followed = node.followed.as_ref().ok_or(Error::NotFollowed)?;
+        let followed = node.followed.as_ref().ok_or(Error::ChangeLogOff)?;
         let shards = 0..followed.readers.len();
         let next = shards.map(|shard| followed.reader(shard).next()).collect();
         Ok(Self::new(Arc::clone(node), next))

@@ -36,6 +36,7 @@ use crate::error::OpenError;
 
 /// What a core does while it has no work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Idle {
     /// It sleeps, but first spins for some microseconds after it has answered a call of this process, so that a
     /// thread that calls back to back is answered without waking any thread. Callers wait for their answers the
@@ -51,8 +52,9 @@ pub enum Idle {
 
 /// The processors that the cores run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Cores {
-    /// All that the process may use.
+    /// All that the process may use, but no more than the quota of its control group.
     All,
     /// This many of them.
     Count(usize),
@@ -73,6 +75,7 @@ const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// All options, checked. [`Config::default`] holds the program's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Config {
     /// The addresses for Redis clients; none by default in an embedded engine.
     pub listen: Vec<ClientAddress>,
@@ -287,18 +290,29 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The embedded engine's defaults: those of the program, without listeners.
+    /// The embedded engine's defaults: those of the program, but without listeners, and with one core that is not pinned.
     #[must_use]
     pub fn embedded() -> Self {
-        Self { listen: Vec::new(), admin: None, ..Self::default() }
+        Self {
+            listen: Vec::new(),
+            admin: None,
+            cores: Cores::Count(1),
+            is_pinned: false,
+            ..Self::default()
+        }
     }
 
     /// Sets one option from its text.
     ///
     /// # Errors
     ///
-    /// A description of the allowed values; the option is unchanged. `None` for an unknown name.
-    pub fn set(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+    /// [`ConfigError`]; nothing is set.
+    pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
+        self.set_from(name, text, "Config::set")
+    }
+
+    /// The error describes the allowed values; it is `None` for an unknown name.
+    pub(crate) fn parse(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         let text = text.trim();
         match name {
             "listen" => self.listen = addresses(text)?,
@@ -449,7 +463,7 @@ impl Config {
         source_name: &str,
     ) -> Result<(), ConfigError> {
         let source_name = source_name.to_owned();
-        self.set(name, text).map_err(|expected| match expected {
+        self.parse(name, text).map_err(|expected| match expected {
             Some(expected) => ConfigError::Invalid {
                 name: name.to_owned(),
                 value: if is_secret(name, text) { "***".to_owned() } else { text.to_owned() },
@@ -599,100 +613,4 @@ impl fmt::Display for Config {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn options_round_trip_as_text() {
-        let config = Config::default();
-        let mut copy = Config::default();
-        for option in OPTIONS {
-            let text = config.text(option.name).unwrap();
-            copy.set(option.name, &text).unwrap();
-        }
-        assert_eq!(copy, config);
-    }
-
-    #[test]
-    fn printed_configuration_is_file_that_gives_same() {
-        let mut config = Config::default();
-        config.set("cpus", "0,2-3").unwrap();
-        config.set("max_memory", "4GiB").unwrap();
-        config.set("idle", "spin:50us").unwrap();
-        config.set("durability", "interval:100ms").unwrap();
-        config.set("segment", "1MiB").unwrap();
-        config.set("sync", "dsync").unwrap();
-        let mut copy = Config::default();
-        copy.set_from_toml(&config.to_string(), "printed").unwrap();
-        assert_eq!(copy, config);
-    }
-
-    #[test]
-    fn unknown_option_is_refused_wherever_it_stands() {
-        let mut config = Config::default();
-        let error = config.set_from_toml("lisen = \"x\"", "file.toml").unwrap_err();
-        assert!(error.to_string().starts_with("unknown option `lisen` in file.toml"), "{error}");
-        let variables = [("GRIDKV_LISEN".to_owned(), "x".to_owned())];
-        let error = config.set_from_environment(variables.into_iter()).unwrap_err();
-        assert!(error.to_string().contains("`lisen` in GRIDKV_LISEN"), "{error}");
-    }
-
-    #[test]
-    fn bad_value_is_named_with_what_is_allowed() {
-        let bad = [
-            ("listen", "nowhere"),
-            ("listen", "unix:"),
-            ("listen", "127.0.0.1:1,off"),
-            ("listen", ""),
-            ("socket_mode", "778"),
-            ("socket_mode", "1777"),
-            ("socket_mode", "rw"),
-            ("cores", "0"),
-            ("cores", "-1"),
-            ("cpus", "3-1"),
-            ("cpus", "1,1"),
-            ("max_memory", "12XB"),
-            ("eviction", "oldest"),
-            ("data", ""),
-            ("durability", "interval"),
-            ("durability", "interval:0s"),
-            ("durability", "always"),
-            ("cache", "1KiB"),
-            ("segment", "3MiB"),
-            ("segment", "512KiB"),
-            ("segment", "128MiB"),
-            ("segment", "256MiB"),
-            ("sync", "fsync"),
-            ("idle", "spin"),
-            ("idle", "spin:fast"),
-            ("client_timeout", "soon"),
-            ("debug_commands", "yes"),
-            ("announce", "0.0.0.0:7379"),
-            ("announce", "[::]:7379"),
-            ("announce", ":7379"),
-            ("announce", "node-1"),
-            ("announce", "node-1:0"),
-            ("announce", "off"),
-            ("cluster_announce", "0.0.0.0:7380"),
-            ("cluster_announce", ""),
-            ("cluster", "10.0.0.1:0"),
-            ("join", "0.0.0.0:7380"),
-            ("join", "10.0.0.1:7380,node 2:7380"),
-        ];
-        for (name, text) in bad {
-            let mut config = Config::default();
-            let error = config.set_from(name, text, "test").unwrap_err();
-            assert!(matches!(error, ConfigError::Invalid { .. }), "{name} = {text}: {error}");
-            assert_eq!(config, Config::default());
-        }
-    }
-
-    #[test]
-    fn numbers_and_booleans_need_no_quotes_in_file() {
-        let mut config = Config::default();
-        config.set_from_toml("cores = 3\ndebug_commands = true\nmax_clients = 7", "f").unwrap();
-        assert_eq!(config.cores, Cores::Count(3));
-        assert!(config.debug_commands);
-        assert_eq!(config.max_clients, 7);
-    }
-}
+mod tests;

@@ -47,7 +47,7 @@ pub(crate) fn choose(cores: &Cores) -> Result<Places, OpenError> {
     let allowed = allowed();
     let refuse = |option, problem| Err(OpenError::Option { option, problem });
     let (wanted, count) = match cores {
-        Cores::All => (allowed.clone(), allowed.len()),
+        Cores::All => (allowed.clone(), allowed.len().min(quota())),
         Cores::Count(0) => return refuse("cores", "0 asked for: one is the least".to_owned()),
         Cores::Count(count) if *count > allowed.len() => {
             let known = allowed.len();
@@ -115,6 +115,19 @@ fn allowed() -> Vec<usize> {
     let mask = rustix::thread::sched_getaffinity(Some(process)).unwrap_or_default();
     let cpus = (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| mask.is_set(*cpu));
     spread(&cpus.collect::<Vec<_>>(), physical_core)
+}
+
+/// The number of processors whose time the control group (v1 or v2) grants the process, rounded down.
+fn quota() -> usize {
+    // The standard library also looks at the mask of its thread, and the caller's may be narrower than the process's.
+    let ask = || {
+        let mask = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok()?;
+        rustix::thread::sched_setaffinity(None, &mask).ok()?;
+        std::thread::available_parallelism().ok()
+    };
+    let count =
+        std::thread::Builder::new().spawn(ask).ok().and_then(|thread| thread.join().ok()?);
+    count.map_or(usize::MAX, usize::from)
 }
 
 /// The physical core of a processor, by package and number; the processor itself where unknown.

@@ -29,7 +29,7 @@ macro_rules! links {
 [`Error::CoreStopped`]: crate::Error::CoreStopped
 [`Error::Replicated`]: crate::Error::Replicated
 [`Error::outcome`]: crate::Error::outcome
-[`Handle::at`]: crate::Handle::at
+[`Handle::with_consistency`]: crate::Handle::with_consistency
 [`Handle::compare_and_set`]: crate::Handle::compare_and_set
 [`Handle::run_on`]: crate::Handle::run_on
 [`Handle::spawn_on`]: crate::Handle::spawn_on

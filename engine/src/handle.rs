@@ -69,7 +69,7 @@ impl Handle {
     /// copies on other nodes. Calls that read, change and write are always
     /// [`Consistency::Linearizable`].
     #[must_use]
-    pub fn at(&self, consistency: Consistency) -> Self {
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
         self.clone().at_level(consistency)
     }
 
@@ -156,7 +156,7 @@ impl Handle {
         self.set_with(
             key,
             value,
-            SetOptions { condition, expiry: Expiry::Keep, ..SetOptions::default() },
+            SetOptions::default().with_condition(condition).with_expiry(Expiry::Keep),
         )
         .await
     }

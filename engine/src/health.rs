@@ -140,7 +140,7 @@ impl Handle {
             health.unready.push(format!("stopped cores: {:?}", health.stopped_cores));
             return Ok(health);
         }
-        if self.node().shutdown_asked.load(Ordering::Acquire) {
+        if self.node().shutdown_requested.load(Ordering::Acquire) {
             health.unready.push("stopping".to_owned());
             return Ok(health);
         }

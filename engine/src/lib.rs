@@ -28,7 +28,7 @@
 //! | walk over keys | [`Handle::keys`], [`Handle::scan`] |
 //! | follow changes | [`Handle::changes`], [`Builder::change_log`] |
 //! | observe its state | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
-//! | be a node of a cluster | [`Builder::cluster`], [`Builder::join`], [`Handle::at`] |
+//! | be a node of a cluster | [`Builder::cluster`], [`Builder::join`], [`Handle::with_consistency`] |
 //! | take a snapshot while it serves | [`Handle::snapshot`] |
 //! | add a custom backend | [`Builder::register_backend`] |
 //! | read how it works | [`guide`] |
@@ -54,6 +54,7 @@
 mod admin;
 mod batch;
 mod blocking;
+mod builder;
 mod changes;
 mod closure;
 mod cluster;
@@ -87,13 +88,7 @@ mod token_keys;
 mod walk;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-use gridkv_net::transport::Transport;
-use gridkv_storage::{Backend, Registry};
 
 use crate::admin::Admin;
 use crate::node::start::Threads;
@@ -105,7 +100,7 @@ pub use gridkv_cluster::replication::Why;
 pub use gridkv_cluster::topology::Refusal;
 pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{
-    Instant, Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+    Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
 pub use gridkv_net::transport;
@@ -116,6 +111,7 @@ pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, Stats};
 
 pub use crate::batch::{Batch, BatchResult};
 pub use crate::blocking::Blocking;
+pub use crate::builder::Builder;
 pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
@@ -127,7 +123,7 @@ pub use crate::config::{
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
 pub use crate::health::{ClusterMember, Health, Verdict};
-pub use crate::local::{Local, Spawned};
+pub use crate::local::{JoinHandle, Local};
 pub use crate::local_core::LocalCore;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
@@ -177,16 +173,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Options for an engine without listeners, on all processors that the process may use, with its
+    /// Options for an engine without listeners, with one core that is not pinned, and with its
     /// files in `./gridkv-data` ([`Builder::data`]).
     #[must_use]
     pub fn builder() -> Builder {
-        Builder {
-            config: Config::embedded(),
-            registry: Registry::default(),
-            transports: transport::Registry::default(),
-            services: Vec::new(),
-        }
+        Builder::default()
     }
 
     /// A handle to the store, for any thread and any executor.
@@ -246,8 +237,8 @@ impl Engine {
 
     /// Whether a client has sent `SHUTDOWN`. The owner of the engine decides what follows.
     #[must_use]
-    pub fn is_shutdown_asked(&self) -> bool {
-        self.threads.node.shutdown_asked.load(Ordering::Acquire)
+    pub fn shutdown_requested(&self) -> bool {
+        self.threads.node.shutdown_requested.load(Ordering::Acquire)
     }
 
     /// Stops accepting clients and calls, sends clients their outstanding replies (for at most five
@@ -281,205 +272,5 @@ impl Engine {
         };
         std::thread::spawn(stop);
         done.await.expect("the thread tells when it is done")
-    }
-}
-
-/// The task that the embedding service runs on each core.
-type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
-
-/// Options for opening an engine.
-pub struct Builder {
-    config: Config,
-    registry: Registry,
-    transports: transport::Registry,
-    services: Vec<Service>,
-}
-
-impl std::fmt::Debug for Builder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Builder").field("config", &self.config).finish_non_exhaustive()
-    }
-}
-
-impl Builder {
-    /// Takes all options from `config`, listeners included.
-    #[must_use]
-    pub fn config(mut self, config: Config) -> Self {
-        self.config = config;
-        self
-    }
-
-    /// Uses this number of processors.
-    #[must_use]
-    pub fn cores(mut self, count: usize) -> Self {
-        self.config.cores = Cores::Count(count);
-        self
-    }
-
-    /// Uses these processors, by number.
-    #[must_use]
-    pub fn cpus(mut self, cpus: impl Into<Vec<usize>>) -> Self {
-        self.config.cores = Cores::Cpus(cpus.into());
-        self
-    }
-
-    /// Sets whether each core stays on one processor; true by default. Where other programs need the processors as
-    /// much, the kernel places unpinned cores better.
-    #[must_use]
-    pub fn pinned(mut self, is_pinned: bool) -> Self {
-        self.config.is_pinned = is_pinned;
-        self
-    }
-
-    /// Divides the keys into this many shards; by default one per core.
-    #[must_use]
-    pub fn shards(mut self, count: u16) -> Self {
-        self.config.shards = Some(count);
-        self
-    }
-
-    /// Uses the backend of this name: `file` (the default), `memory`, `cache`, or one given to
-    /// [`Builder::register_backend`].
-    #[must_use]
-    pub fn storage(mut self, name: &str) -> Self {
-        name.clone_into(&mut self.config.storage);
-        self
-    }
-
-    /// Keeps the files of a backend on disk in this directory, which is created if missing. Only
-    /// one engine at a time can use it.
-    #[must_use]
-    pub fn data(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.config.data = directory.into();
-        self
-    }
-
-    /// Bounds the memory of records and index to `bytes`, over all shards.
-    #[must_use]
-    pub fn max_memory(mut self, bytes: u64, eviction: Eviction) -> Self {
-        self.config.max_memory = Some(bytes);
-        self.config.eviction = eviction;
-        self
-    }
-
-    /// Keeps the latest changes for [`Handle::changes`], up to this many bytes over all shards.
-    #[must_use]
-    pub fn change_log(mut self, bytes: usize) -> Self {
-        self.config.change_log = Some(bytes);
-        self
-    }
-
-    /// Sets what a core does while it has no work.
-    #[must_use]
-    pub fn idle(mut self, idle: Idle) -> Self {
-        self.config.idle = idle;
-        self
-    }
-
-    /// Sets when a write counts as done, unless it has its own [`SetOptions::durability`]. For backends on disk.
-    #[must_use]
-    pub fn durability(mut self, durability: Durability) -> Self {
-        self.config.durability = durability;
-        self
-    }
-
-    /// Makes the engine a node of a cluster, where other nodes reach it at this address. The first node forms the
-    /// cluster; the others [`join`](Builder::join) it. [`Handle::wait_ready`] returns when the node serves.
-    #[must_use]
-    pub fn cluster(mut self, address: SocketAddr) -> Self {
-        self.config.cluster.address = Some(address);
-        self
-    }
-
-    /// Joins the cluster of one of these nodes.
-    #[must_use]
-    pub fn join(mut self, nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
-        let endpoint = |it: SocketAddr| Endpoint { host: it.ip().to_string(), port: it.port() };
-        self.config.cluster.join = nodes.into_iter().map(endpoint).collect();
-        self
-    }
-
-    /// Keeps this many copies of each key, 1 to 16, in a cluster that this node forms; by default three.
-    #[must_use]
-    pub fn replicas(mut self, count: u8) -> Self {
-        self.config.cluster.replica_count = count;
-        self
-    }
-
-    /// Serves Redis clients at this address; port 0 chooses a free one. The option `listen` takes several, and
-    /// paths of Unix-domain sockets: see [`Builder::set`].
-    #[must_use]
-    pub fn listen(mut self, address: SocketAddr) -> Self {
-        self.config.listen = vec![address.into()];
-        self
-    }
-
-    /// Sets an option by its name in the configuration file.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError`], which names the allowed values.
-    pub fn set(mut self, name: &str, value: &str) -> Result<Self, ConfigError> {
-        self.config.set_from(name, value, "Builder::set")?;
-        Ok(self)
-    }
-
-    /// Adds a storage backend, or replaces the one with this name.
-    #[must_use]
-    pub fn register_backend(mut self, name: &str, backend: Backend) -> Self {
-        self.registry.register(name, backend);
-        self
-    }
-
-    /// Adds a transport between nodes, or replaces the one with this name. The option `transport` chooses it.
-    #[must_use]
-    pub fn register_transport(mut self, name: &str, transport: Transport) -> Self {
-        self.transports.register(name, transport);
-        self
-    }
-
-    /// Starts a task of the service on each core before the engine is open, for example one that serves sockets beside
-    /// the data. [`Local::stopping`] tells the task that the engine stops; it then has some seconds to end. A panic in
-    /// the task ends it, is logged, and leaves the core running.
-    #[must_use]
-    pub fn service<F: Future<Output = ()> + 'static>(
-        mut self,
-        task: impl Fn(Local) -> F + Send + Sync + 'static,
-    ) -> Self {
-        self.services.push(Arc::new(move |local| Box::pin(task(local))));
-        self
-    }
-
-    /// Starts the cores.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError`], with a remedy for each case; nothing is left running.
-    pub fn open(self) -> Result<Engine, OpenError> {
-        let admin = self.config.admin;
-        let (threads, _) =
-            Threads::start(self.config, self.registry, self.transports, self.services, false)?;
-        let mut engine = Engine { admin: None, threads };
-        engine.start_admin(admin)?;
-        Ok(engine)
-    }
-
-    /// Starts the cores and makes the present thread the last of them: see [`LocalCore`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Builder::open`].
-    ///
-    /// # Panics
-    ///
-    /// When the thread already has an executor of [`glommio`], as with a second `LocalCore`.
-    pub fn open_local(self) -> Result<LocalCore, OpenError> {
-        let admin = self.config.admin;
-        let (threads, hosted) =
-            Threads::start(self.config, self.registry, self.transports, self.services, true)?;
-        let engine = Engine { admin: None, threads };
-        let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
-        core.engine_mut().start_admin(admin)?;
-        Ok(core)
     }
 }

@@ -3,7 +3,9 @@
 //! While tasks run, the loop of the core stands still, and lends them its shards: see
 //! [`Tasks`](crate::runtime::tasks::Tasks). Their writes go to disk in the loop's next turn.
 
+use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use gridkv_cluster::{Token, Version};
 use gridkv_core::error::Error;
@@ -14,6 +16,9 @@ use gridkv_core::wait::{Done, DurablePoint};
 use crate::closure;
 use crate::handle::Handle;
 use crate::runtime::tasks::{ShardAccess, Stopping};
+
+/// The task that the embedding service runs on each core.
+pub(crate) type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
 /// [`Builder::service`](crate::Builder::service)). Not `Send`: it stays on its core.
@@ -345,18 +350,18 @@ impl Local {
 /// The result of a task on a core ([`Handle::spawn_on`]), as a future. The task goes on if this is
 /// dropped.
 #[derive(Debug)]
-pub struct Spawned<T> {
+pub struct JoinHandle<T> {
     pub(crate) answer: oneshot::AsyncReceiver<Result<T, Error>>,
 }
 
-impl<T> Future for Spawned<T> {
+impl<T> Future for JoinHandle<T> {
     type Output = Result<T, Error>;
 
     fn poll(
-        mut self: std::pin::Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         context: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Self::Output> {
-        let answer = std::pin::Pin::new(&mut self.answer).poll(context);
+        let answer = Pin::new(&mut self.answer).poll(context);
         answer.map(|result| result.unwrap_or(Err(Error::Interrupted)))
     }
 }

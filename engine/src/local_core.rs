@@ -15,8 +15,8 @@ use crate::runtime::host::Hosted;
 ///
 /// Its keys are used directly: [`LocalCore::local`] is a [`Local`], for which a read from memory costs as much as a
 /// lookup in the table. To serve other threads and clients, and to reach disks and other nodes, the core needs time:
-/// [`LocalCore::turn`] gives it one turn and returns when it wants the next. [`LocalCore::as_fd`] is a descriptor for
-/// the thread's own `poll` or `epoll`. Or [`LocalCore::wait_for`] runs a future with the core beside it.
+/// [`LocalCore::poll`] gives it one turn and returns when it wants the next. [`LocalCore::as_fd`] is a descriptor for
+/// the thread's own `poll` or `epoll`. Or [`LocalCore::block_on`] runs a future with the core beside it.
 ///
 /// The other cores have their own threads. An engine with one core starts none.
 ///
@@ -27,8 +27,8 @@ use crate::runtime::host::Hosted;
 /// local.with("visits", |shard| shard.increment(b"visits", 1))??;
 /// let count = local.with("visits", |shard| shard.get(b"visits").map(|it| it.map(<[u8]>::to_vec)))??;
 /// assert_eq!(count.as_deref(), Some(&b"1"[..]));
-/// core.turn()?;                                        // whoever else uses the store is served
-/// core.wait_for(local.set("name", "Ada"))?;            // returns when it is as durable as the node's writes are
+/// core.poll()?;                                        // whoever else uses the store is served
+/// core.block_on(local.set("name", "Ada"))?;            // returns when it is as durable as the node's writes are
 /// # drop(local);
 /// core.shutdown()?;
 /// # Ok(())
@@ -66,7 +66,7 @@ impl LocalCore {
     }
 
     /// This core's keys, without a hop. Calls that have to wait for a disk or another core need
-    /// [`LocalCore::wait_for`]; [`Local::with`] never does.
+    /// [`LocalCore::block_on`]; [`Local::with`] never does.
     #[must_use]
     pub fn local(&self) -> &Local {
         self.local.as_ref().expect("the shard access lives until drop")
@@ -79,14 +79,14 @@ impl LocalCore {
     /// # Errors
     ///
     /// [`Error::CoreStopped`] when the core has stopped after a panic.
-    pub fn turn(&mut self) -> Result<Duration, Error> {
+    pub fn poll(&mut self) -> Result<Duration, Error> {
         let core = self.hosted.id();
         self.hosted.turn().ok_or(Error::CoreStopped { core })
     }
 
     /// Runs a future to its end with the core beside it, like an executor's `block_on`. The core may have more to do
-    /// when it returns: call [`LocalCore::turn`] before you wait for the descriptor.
-    pub fn wait_for<T>(&mut self, future: impl Future<Output = T>) -> T {
+    /// when it returns: call [`LocalCore::poll`] before you wait for the descriptor.
+    pub fn block_on<T>(&mut self, future: impl Future<Output = T>) -> T {
         self.hosted.run_beside(future)
     }
 
@@ -112,7 +112,7 @@ impl LocalCore {
 }
 
 impl AsFd for LocalCore {
-    /// Readable while the core has something to do, until [`LocalCore::turn`] has done it.
+    /// Readable while the core has something to do, until [`LocalCore::poll`] has done it.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.hosted.alarm()
     }

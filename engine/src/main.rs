@@ -307,7 +307,7 @@ fn run(
     let mut supervisor = Supervisor::new(&engine);
     let mut purger = Purger::new();
     while !is_asked.load(Ordering::Acquire)
-        && !engine.is_shutdown_asked()
+        && !engine.shutdown_requested()
         && !engine.has_stopped_core()
     {
         std::thread::sleep(LOOK);

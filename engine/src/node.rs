@@ -80,7 +80,7 @@ pub(crate) struct Node {
     pub(crate) quit: AtomicBool,
     /// Clients are sent to other nodes, because this one is about to stop.
     pub(crate) draining: AtomicBool,
-    pub(crate) shutdown_asked: AtomicBool,
+    pub(crate) shutdown_requested: AtomicBool,
     /// By the places of their commands in the table.
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,
@@ -94,7 +94,7 @@ pub(crate) struct Node {
 impl Node {
     /// Makes the node stop after it has left its cluster.
     pub(crate) fn stop_for_leaving(&self) {
-        self.shutdown_asked.store(true, Ordering::Release);
+        self.shutdown_requested.store(true, Ordering::Release);
     }
 
     /// The first address for clients without TLS, with the port that was chosen.
@@ -107,7 +107,7 @@ impl Node {
         if let Some(cluster) = &self.cluster {
             cluster.set_conflict();
         }
-        self.shutdown_asked.store(true, Ordering::Release);
+        self.shutdown_requested.store(true, Ordering::Release);
     }
 }
 

@@ -52,7 +52,7 @@ impl Handle {
         let mut trial = self.on_core(0, |runtime| runtime.state.settings.clone()).await?;
         for (at, (name, value)) in changes.iter().enumerate() {
             let refused = |why| Unchanged::Refused(at, why);
-            trial.set(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
+            trial.parse(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
             refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
         }
         let place = |wanted: &str| changes.iter().position(|(name, _)| *name == wanted);

@@ -100,7 +100,7 @@ pub struct Directory {
 pub enum DirectoryError {
     /// Another process uses the directory.
     #[error(
-        "{} is in use by {}: stop it, or use another directory", path.display(), holder(*process)
+        "{} is {}, or use another directory", path.display(), holder(*process)
     )]
     Locked {
         /// Path of the directory.
@@ -504,7 +504,14 @@ fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryEr
 }
 
 fn holder(process: Option<u32>) -> String {
-    process.map_or_else(|| "another process".to_owned(), |it| format!("process {it}"))
+    match process {
+        // Processes of two containers often have the same id.
+        Some(id) if id == std::process::id() => format!(
+            "already open in this process, or in process {id} of another container: close it"
+        ),
+        Some(id) => format!("in use by process {id}: stop it"),
+        None => "in use by another process: stop it".to_owned(),
+    }
 }
 
 fn remedy(reason: &io::Error) -> &'static str {

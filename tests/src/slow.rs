@@ -20,7 +20,8 @@ use gridkv::storage::{
     Accepted, Applied, Backend, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats,
     Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket,
 };
-use gridkv::{Builder, Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::Stretch;
 
 /// State that all shards of a node share with the test.

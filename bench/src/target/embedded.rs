@@ -178,7 +178,7 @@ async fn one(handle: &Handle, request: &mut OwnedRequest) -> Result<Answer, Erro
 }
 
 fn expiring(time: std::time::Duration) -> SetOptions {
-    SetOptions { expiry: Expiry::After(time), ..SetOptions::default() }
+    SetOptions::default().with_expiry(Expiry::After(time))
 }
 
 fn found(is_found: bool) -> Answer {

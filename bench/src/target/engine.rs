@@ -84,7 +84,7 @@ impl OpenEngine {
         let failed = |error: &dyn std::error::Error| Failure::Engine(with_causes(error));
         let mut builder = match &options.cpus {
             Some(list) => Engine::builder().cpus(list.0.iter().copied().collect::<Vec<_>>()),
-            None => Engine::builder().cores(options.cores),
+            None => Engine::builder().cores(options.cores).pinned(true),
         };
         // A benchmark of the engine leaves no files, unless it is told to.
         builder = builder.storage("memory");

@@ -295,7 +295,7 @@ fn write(
     match request.time_to_live {
         None => shard.set(key, value),
         Some(time) => {
-            let options = SetOptions { expiry: Expiry::After(time), ..SetOptions::default() };
+            let options = SetOptions::default().with_expiry(Expiry::After(time));
             shard.set_with(key, value, &options).map(|_| ())
         }
     }

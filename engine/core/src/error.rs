@@ -107,8 +107,8 @@ pub enum Error {
     #[error("keys have copies on other nodes: closures on one core cannot use them")]
     Replicated,
     /// The engine keeps no changes to follow (`change_log`).
-    #[error("no changes are kept: `change_log` says how many bytes of them there are to be")]
-    NotFollowed,
+    #[error("the change log is off: set `change_log` to a size, such as 16MiB")]
+    ChangeLogOff,
     /// A core would wait for itself: a blocking call was made on it, or any call within a closure. Not applied.
     #[error(
         "a core cannot wait for itself: use the `Shard` in a closure, and await calls in a task"
@@ -125,7 +125,7 @@ pub enum Error {
     /// The process was forked after the engine was opened, and a child has none of its threads. Not applied.
     #[error("the engine belongs to the parent of this process: open engines after `fork`")]
     Forked,
-    /// The call took longer than its limit (`Blocking::within`).
+    /// The call took longer than its limit (`Blocking::with_timeout`).
     #[error("no answer in time{}", if *outcome == Outcome::Unknown { ": whether it was done is not known" } else { "" })]
     TimedOut {
         /// The outcome: a read has changed nothing; a write may have been applied, or be applied
@@ -167,7 +167,7 @@ impl Error {
             | Self::WrongTag
             | Self::Forked
             | Self::OnCore
-            | Self::NotFollowed
+            | Self::ChangeLogOff
             | Self::Busy
             | Self::Read(_)
             | Self::DiskFull

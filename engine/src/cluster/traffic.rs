@@ -264,7 +264,7 @@ impl Runtime {
                 "the node holds keys from before it joined the cluster: it stops, and places them \
                  with the cluster's token key when it is started again"
             );
-            return self.state.node.shutdown_asked.store(true, Ordering::Release);
+            return self.state.node.shutdown_requested.store(true, Ordering::Release);
         }
         self.state.node.token_keys.join(token_key);
     }

@@ -27,6 +27,7 @@ pub enum ClusterSecurity {
 
 /// The options about the cluster, checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterConfig {
     /// The address where this node listens for others, over TCP and UDP; `None` for a single node.
     pub address: Option<SocketAddr>,

@@ -93,7 +93,12 @@ pub const OPTIONS: &[OptionInfo] = &[
         "off",
         "field of a client certificate that names the user, in place of AUTH",
     ),
-    option("cores", "N|all", "all", "how many processors to use, one core each"),
+    option(
+        "cores",
+        "N|all",
+        "all",
+        "how many processors to use, one core each (all: within the CPU limit of a container)",
+    ),
     option("cpus", "LIST|any", "any", "which processors to use, such as 0,2-3 (instead of cores)"),
     option("shards", "N|cores", "cores", "how many shards to divide the keys into"),
     option(

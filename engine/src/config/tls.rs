@@ -43,6 +43,7 @@ const USERS: [(&str, CertificateUser); 3] =
 
 /// The options about TLS for clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TlsConfig {
     /// The address for clients that use TLS; `None` for no listener.
     pub address: Option<SocketAddr>,

@@ -10,7 +10,7 @@ use gridkv_core::shards::Shards;
 
 use super::Handle;
 use crate::closure;
-use crate::local::{Local, Spawned};
+use crate::local::{JoinHandle, Local};
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 
@@ -145,7 +145,7 @@ impl Handle {
     }
 
     /// Starts a task on the core that owns `key`, where it uses the keys of that core without a hop: see [`Local`].
-    /// The future is made on the core, and need not be `Send`. The returned [`Spawned`] waits for
+    /// The future is made on the core, and need not be `Send`. The returned [`JoinHandle`] waits for
     /// the task's result; the task goes on if it is dropped. A panic ends the task, and not the core.
     ///
     /// ```
@@ -175,7 +175,7 @@ impl Handle {
         &self,
         key: impl AsRef<[u8]>,
         task: impl FnOnce(Local) -> F + Send + 'static,
-    ) -> Result<Spawned<T>, Error> {
+    ) -> Result<JoinHandle<T>, Error> {
         let core = self.node.layout.core_of(self.token_of(key.as_ref()));
         let (sender, answer) = oneshot::async_channel();
         // The task's calls are not refused while the engine stops.
@@ -191,7 +191,7 @@ impl Handle {
             runtime.state.tasks.spawn_service(run);
         };
         self.post(core, Message::Call(Box::new(start))).await?;
-        Ok(Spawned { answer })
+        Ok(JoinHandle { answer })
     }
 
     /// Runs `work` on every core, once for each of its shards, all cores at the same time. Results

@@ -36,7 +36,7 @@ use crate::error::{OpenError, ShutdownError};
 use crate::events::Events;
 use crate::handle::Handle;
 use crate::listen::{Listeners, SocketFile};
-use crate::local::Local;
+use crate::local::{Local, Service};
 use crate::metrics::resident_bytes;
 use crate::runtime::clock::wall_time;
 use crate::runtime::fork::Process;
@@ -48,7 +48,7 @@ use crate::server::commands::handlers;
 use crate::server::secure::TlsListener;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
-use crate::{Service, cpus, spin};
+use crate::{cpus, spin};
 
 /// The kernel's list of processors.
 const PROCESSORS: &str = "/sys/devices/system/cpu";
@@ -184,7 +184,7 @@ impl Threads {
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
             draining: AtomicBool::new(false),
-            shutdown_asked: AtomicBool::new(false),
+            shutdown_requested: AtomicBool::new(false),
             handlers: handlers::by_place(),
             scripts: ScriptRegistry::default(),
             users,

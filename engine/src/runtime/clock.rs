@@ -1,6 +1,6 @@
 //! The clocks of the system.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use gridkv_cluster::WallTime;
 use gridkv_core::clock::Clock;
@@ -8,8 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// The wall clock. Only this function of the crate reads it for stored data.
 pub(crate) fn wall_time() -> WallTime {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+    SystemTime::now().into()
 }
 
 /// The system's clocks, for the core on the present thread.

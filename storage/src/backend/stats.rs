@@ -2,6 +2,7 @@
 
 /// Counters and sizes of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Stats {
     /// Live keys, including expired ones that were not collected yet.
     pub key_count: u64,

@@ -85,7 +85,7 @@ fn one_at_a_time_has_it() {
     let (_parent, path) = place();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let expected = format!(
-        "{} is in use by process {}: stop it, or use another directory",
+        "{} is already open in this process, or in process {} of another container: close it, or use another directory",
         path.display(),
         std::process::id()
     );

@@ -31,7 +31,7 @@ use gridkv_core::replication::{Place, Replication, ReplicationOutput, Replicatio
 use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
-use gridkv_core::shard::{Condition, Expiry, SetOptions, Shard, ShardOptions};
+use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
 use gridkv_core::transaction::Transaction;
 use gridkv_storage::{Durability, Storage};
@@ -642,7 +642,7 @@ impl Job for SimulatedCall {
             Call::Get => shard.get(&self.key).map(|value| value.map(<[u8]>::to_vec)),
             Call::Set { value, expires_at } => {
                 let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
-                let options = SetOptions { expiry, condition: Condition::Always, durability: None };
+                let options = SetOptions::default().with_expiry(expiry);
                 shard.set_with(&self.key, value, &options).map(|_| None)
             }
             Call::Delete => shard.delete(&self.key).map(|was_there| was_there.then(Vec::new)),

@@ -31,13 +31,13 @@ fn open(directory: &std::path::Path, address: SocketAddr, seed: Option<SocketAdd
 }
 
 fn linearizable(engine: &Engine) -> Handle {
-    engine.handle().at(Consistency::Linearizable)
+    engine.handle().with_consistency(Consistency::Linearizable)
 }
 
 /// Checks that calls return the same as on a single node, on whichever node they run.
 fn use_both(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
-    let absent = SetOptions { condition: Condition::Absent, ..SetOptions::default() };
+    let absent = SetOptions::default().with_condition(Condition::Absent);
     assert!(matches!(first.set_with(key, "7", absent.clone()), Ok(SetOutcome::Written(_))));
     assert_eq!(second.set_with(key, "8", absent.clone()), Ok(SetOutcome::ConditionFailed));
     assert_eq!((first.increment(key, -9), second.increment(key, 3)), (Ok(-2), Ok(1)));
@@ -53,8 +53,7 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
         assert_eq!(store.time_to_live(key), Ok(Some(None)));
     }
 
-    let kept =
-        SetOptions { condition: Condition::Equals(b"1xyz".to_vec()), ..SetOptions::default() };
+    let kept = SetOptions::default().with_condition(Condition::Equals(b"1xyz".to_vec()));
     let written = second.set_with(key, "a", kept);
     let version = first.get_versioned(key).expect("it is open").expect("it is there").version;
     assert_eq!(written, Ok(SetOutcome::Written(version)));

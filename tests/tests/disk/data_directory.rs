@@ -89,8 +89,8 @@ fn unusable_directory_is_refused_with_advice() {
     let node = Node::open(on_disk(shape, &data));
     node.engine.handle().blocking().snapshot(Some("first")).unwrap();
     let said = refusal(on_disk(shape, &data).open());
-    let holder = format!("in use by process {}", std::process::id());
-    assert!(said.contains(&holder) && said.contains("stop it, or use another"), "{said}");
+    let holder = format!("already open in this process, or in process {}", std::process::id());
+    assert!(said.contains(&holder) && said.contains("close it, or use another"), "{said}");
     node.stop();
 
     let said = refusal(on_disk(Shape { cores: 1, shards: 3 }, &data).open());

@@ -275,11 +275,9 @@ fn calls_of_the_api_wait_for_the_disk() {
             });
             assert_eq!(calls, Ok(2));
             control.put_on_disk(&key);
-            let options = SetOptions {
-                condition: Condition::Equals(b"2".to_vec()),
-                expiry: Expiry::Never,
-                ..SetOptions::default()
-            };
+            let options = SetOptions::default()
+                .with_condition(Condition::Equals(b"2".to_vec()))
+                .with_expiry(Expiry::Never);
             let outcome = store.set_with(&key, "3", options).unwrap();
             assert!(matches!(outcome, SetOutcome::Written(_)));
             // Closures read at once.

@@ -332,7 +332,7 @@ fn flush_waits_for_every_log() {
 #[test]
 fn write_may_choose_its_own_durability() {
     let set = |node: &Node, key: &str, durability| {
-        let options = SetOptions { durability: Some(durability), ..SetOptions::default() };
+        let options = SetOptions::default().with_durability(durability);
         let (store, key) = (node.engine.handle().blocking(), key.to_owned());
         std::thread::spawn(move || store.set_with(key, "value", options))
     };

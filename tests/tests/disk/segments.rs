@@ -67,7 +67,8 @@ fn library_refuses_them_by_name_and_by_number() {
     let place = tempfile::tempdir().unwrap();
     for bytes in [128 << 20, 256 << 20, u32::MAX, 0] {
         let data = place.path().join("data");
-        let mut config = Config { segment: bytes, ..Config::default() };
+        let mut config = Config::default();
+        config.segment = bytes;
         config.listen = vec![any_port().into()];
         let opened = gridkv::Engine::builder().config(config).storage("file").data(&data).open();
         let refused: OpenError = opened.unwrap_err();

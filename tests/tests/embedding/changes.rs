@@ -123,7 +123,7 @@ fn durable_changes_are_shown_at_any_durability() {
         let store = engine.handle().blocking();
         let mut changes = store.changes().unwrap();
         let expiry = Expiry::After(Duration::from_secs(100));
-        let options = SetOptions { expiry, ..SetOptions::default() };
+        let options = SetOptions::default().with_expiry(expiry);
         store.set_with("key", "value", options).unwrap();
         let Some(Change::Set { version, expires_at: Some(_), .. }) = changes.next() else {
             panic!("it was set")
@@ -157,6 +157,6 @@ fn running_tasks_writes_reach_followers() {
 #[test]
 fn engine_that_keeps_no_changes_says_so() {
     let engine = Engine::builder().storage("memory").cores(1).open().unwrap();
-    assert_eq!(engine.handle().changes().map(|_| ()), Err(Error::NotFollowed));
+    assert_eq!(engine.handle().changes().map(|_| ()), Err(Error::ChangeLogOff));
     engine.shutdown().unwrap();
 }

@@ -13,7 +13,7 @@ use gridkv_tests::until;
 
 /// Options for an engine that leaves no files.
 fn memory() -> Builder {
-    Engine::builder().storage("memory")
+    Engine::builder().storage("memory").set("cores", "all").expect("a valid option")
 }
 
 fn open() -> Engine {
@@ -68,11 +68,8 @@ async fn use_all(store: Handle, prefix: &'static str) {
         (Condition::Equals(b"x".to_vec()), true),
         (Condition::Equals(b"swapped".to_vec()), false),
     ] {
-        let options = SetOptions {
-            condition: condition.clone(),
-            expiry: Expiry::Never,
-            ..SetOptions::default()
-        };
+        let options =
+            SetOptions::default().with_condition(condition.clone()).with_expiry(Expiry::Never);
         let outcome = store.set_with(key("a"), "x", options).await.expect("it is open");
         assert_eq!(matches!(outcome, SetOutcome::Written(_)), holds, "{condition:?}");
     }
@@ -225,7 +222,7 @@ fn call_that_is_given_up_harms_nobody() {
 fn call_keeps_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
     let store = engine.handle().blocking();
-    let hurried = store.within(Duration::from_millis(20));
+    let hurried = store.with_timeout(Duration::from_millis(20));
     assert_eq!(hurried.set("key", "first"), Ok(()));
 
     let (release, released) = std::sync::mpsc::channel::<()>();
@@ -311,7 +308,7 @@ fn values_expire_and_are_collected_untouched() {
     let store = engine.handle().blocking();
     let expiry = Expiry::After(Duration::from_millis(100));
     for number in 0..1_000 {
-        let options = SetOptions { expiry, ..SetOptions::default() };
+        let options = SetOptions::default().with_expiry(expiry);
         store.set_with(format!("key:{number}"), "value", options).unwrap();
     }
     store.set("stays", "value").unwrap();

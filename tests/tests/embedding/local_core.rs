@@ -46,12 +46,12 @@ fn local_core_shares_keys_with_other_threads() {
                 assert_eq!(store.append(&key, "345"), Ok(5));
             });
             while local.with(&key, |shard| length(shard, &key)) != Ok(Ok(Some(5))) {
-                let must_go_on = core.turn().unwrap().is_zero();
+                let must_go_on = core.poll().unwrap().is_zero();
                 assert!(must_go_on || is_called(&core, Duration::from_secs(20)), "it is not told");
             }
             other.join().unwrap();
         });
-        assert_eq!(core.wait_for(local.get("elsewhere")), Ok(Some(b"1".to_vec())));
+        assert_eq!(core.block_on(local.get("elsewhere")), Ok(Some(b"1".to_vec())));
         drop(local);
         assert_eq!(core.shutdown(), Ok(()));
     }
@@ -68,7 +68,7 @@ fn local_cores_writes_survive_reopening() {
     let mut core = open().open_local().unwrap();
     let key = own_key(&core);
     let local = core.local().clone();
-    let written = core.wait_for(async {
+    let written = core.block_on(async {
         for number in 0..2_000 {
             // Most of them are only on disk in the end.
             local.set(format!("{{{key}}}:{number}"), [7; 4_000]).await?;
@@ -106,7 +106,7 @@ fn local_core_runs_the_services_tasks() {
     let local = core.local().clone();
     let count = || local.with("runs", |shard| shard.increment(b"runs", 0)).unwrap().unwrap();
     while count() < 10 {
-        let rest = core.turn().unwrap();
+        let rest = core.poll().unwrap();
         is_called(&core, rest);
     }
     drop(local);
@@ -120,7 +120,7 @@ fn local_cores_panic_spares_the_others() {
     let other = store.clone();
     let asks = std::thread::spawn(move || block_on(other.set(key, POISON)));
     let stopped = loop {
-        if let Err(error) = core.turn() {
+        if let Err(error) = core.poll() {
             break error;
         }
     };

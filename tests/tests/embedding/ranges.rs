@@ -12,7 +12,8 @@ fn key(number: u32) -> Vec<u8> {
 fn range_has_the_same_keys_on_every_storage() {
     for storage in ["lsm", "memory"] {
         let directory = tempfile::tempdir().unwrap();
-        let builder = Engine::builder().storage(storage).data(directory.path());
+        let builder =
+            Engine::builder().set("cores", "all").unwrap().storage(storage).data(directory.path());
         let engine = builder.cores(2).shards(5).open().unwrap();
         let store = engine.handle().blocking();
         let batches = (0..10_000).collect::<Vec<_>>();

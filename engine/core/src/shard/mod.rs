@@ -51,6 +51,7 @@ const DRIFT_MAX: Duration = Duration::from_millis(500);
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Expiry {
     /// Never.
     #[default]
@@ -65,6 +66,7 @@ pub enum Expiry {
 
 /// The condition under which a value is written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Condition {
     /// None: the value is always written.
     #[default]
@@ -93,6 +95,7 @@ impl Condition {
 
 /// Options for one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SetOptions {
     /// When the value expires.
     pub expiry: Expiry,
@@ -101,6 +104,26 @@ pub struct SetOptions {
     /// When this write counts as done; `None` for the node's own setting (`durability`). Without
     /// effect in a store that has no log.
     pub durability: Option<Durability>,
+}
+
+impl SetOptions {
+    /// Sets when the value expires; by default never.
+    #[must_use]
+    pub fn with_expiry(self, expiry: Expiry) -> Self {
+        Self { expiry, ..self }
+    }
+
+    /// Sets the condition for the write; by default there is none.
+    #[must_use]
+    pub fn with_condition(self, condition: Condition) -> Self {
+        Self { condition, ..self }
+    }
+
+    /// Sets when this write counts as done.
+    #[must_use]
+    pub fn with_durability(self, durability: Durability) -> Self {
+        Self { durability: Some(durability), ..self }
+    }
 }
 
 /// The outcome of a conditional write.
@@ -123,6 +146,7 @@ impl SetOutcome {
 
 /// A value with its version, for a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Versioned {
     /// The value.
     pub value: Vec<u8>,

@@ -45,7 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for node in &nodes {
         node.handle().blocking().wait_ready()?;
     }
-    let writer = nodes[0].handle().at(Consistency::All).blocking();
+    let writer = nodes[0].handle().with_consistency(Consistency::All).blocking();
     for number in 0..100 {
         writer.set(format!("key:{number}"), "value")?;
     }

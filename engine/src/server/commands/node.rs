@@ -363,7 +363,7 @@ pub(super) fn shutdown(call: TaskCall) -> Task {
                 return Err(Failure::Syntax);
             }
         }
-        call.handle.node().shutdown_asked.store(true, Ordering::Release);
+        call.handle.node().shutdown_requested.store(true, Ordering::Release);
         // As in Redis there is no reply: the connection is closed.
         Ok(())
     })

@@ -70,7 +70,7 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move)
     let Some(found) = handle.get_versioned(source).await? else { return Ok(Moved::NoSource) };
     let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
     let expiry = found.expires_at.map_or(Expiry::Never, Expiry::At);
-    let options = SetOptions { expiry, condition, ..SetOptions::default() };
+    let options = SetOptions::default().with_expiry(expiry).with_condition(condition);
     let outcome = handle.set_with(target, found.value, options).await?;
     if outcome == SetOutcome::ConditionFailed {
         return Ok(Moved::TargetExists);
@@ -93,7 +93,7 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
             let own = written.iter().find(|(own, _)| *own == pair[0]).map(|(_, version)| *version);
             // If a key occurs twice, the later value counts.
             let condition = own.map_or(Condition::Absent, Condition::Version);
-            let options = SetOptions { condition, ..SetOptions::default() };
+            let options = SetOptions::default().with_condition(condition);
             match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
                 Ok(SetOutcome::Written(version)) => written.push((&pair[0], version)),
                 Ok(SetOutcome::ConditionFailed) => outcome = Ok(false),
@@ -156,7 +156,7 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
             let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
             match value {
                 Some(value) => {
-                    let options = SetOptions { expiry, ..SetOptions::default() };
+                    let options = SetOptions::default().with_expiry(expiry);
                     call.handle.set_with(key, value, options).await?;
                 }
                 None => drop(call.handle.delete(key).await?),
