@@ -1,6 +1,7 @@
 //! Several calls of the embedded API in one.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_lite::future::block_on;
@@ -166,7 +167,23 @@ impl Batch {
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
         let mut results: Vec<Result<BatchResult, Error>> = vec![Err(Error::Closed); self.count];
         let mut answers = Vec::new();
-        for (core, items) in self.cores.into_iter().enumerate().filter(|(_, it)| !it.is_empty()) {
+        for (core, mut items) in self.cores.into_iter().enumerate() {
+            // A read must neither overtake a write nor an earlier read of its key, which is still to run on the core.
+            if self.handle.may_share() && items.iter().all(|item| item.access() == Access::Read) {
+                let mut missed = BTreeSet::new();
+                items.retain(|item| {
+                    let read = || self.handle.read_shared(&item.key, |hit| hit.value());
+                    let Some(value) = (!missed.contains(&item.token)).then(read).flatten() else {
+                        missed.insert(item.token);
+                        return true;
+                    };
+                    results[item.index] = Ok(BatchResult::Value(value));
+                    false
+                });
+            }
+            if items.is_empty() {
+                continue;
+            }
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
             let (answer, receiver) = oneshot::async_channel();
             let level = self.handle.level();
@@ -372,7 +389,12 @@ fn start_item(
         Box::new(Late { item, slot, result, level, collector })
     };
     match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
-        Some(Done { result, hold: None }) => return Some(result),
+        Some(Done { result, hold: None }) => {
+            if item.access() == Access::Read {
+                state.core.publish(Key { bytes: &item.key, token: item.token }, level);
+            }
+            return Some(result);
+        }
         Some(Done { result, hold: Some(hold) }) => {
             state.core.finish(late(item, Some(result)), DurablePoints::from([hold]));
         }

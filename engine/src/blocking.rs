@@ -16,6 +16,7 @@ use crate::handle::Handle;
 use crate::health::{ClusterMember, Health};
 use crate::snapshot::{SnapshotError, SnapshotInfo};
 use crate::spin;
+use crate::value::ValueGuard;
 use crate::walk::{BlockingKeys, Page};
 
 /// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
@@ -81,11 +82,15 @@ impl Blocking {
         if spin::is_core() {
             return Err(Error::OnCore.into());
         }
-        spin::blocked(|| match self.limit {
-            None => block_on(call),
-            Some(limit) => {
-                block_within(limit, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
+        let mut call = pin!(call);
+        spin::blocked(|| {
+            // Most reads need no waker.
+            if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+            {
+                return result;
             }
+            let Some(limit) = self.limit else { return block_on(call) };
+            block_within(limit, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
         })
     }
 
@@ -96,6 +101,29 @@ impl Blocking {
     /// As [`Handle::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         self.read(self.handle.get(key))
+    }
+
+    /// Blocking form of [`Handle::get_ref`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_ref`].
+    pub fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
+        self.read(self.handle.get_ref(key))
+    }
+
+    /// Blocking form of [`Handle::get_or_try_insert_with`]. A time limit does not interrupt `load`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_or_try_insert_with`].
+    pub fn get_or_try_insert_with<E: From<Error>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        expiry: Expiry,
+        load: impl FnOnce() -> Result<Vec<u8>, E>,
+    ) -> Result<Vec<u8>, E> {
+        self.wait(self.handle.get_or_try_insert_with(key, expiry, async { load() }))
     }
 
     /// Blocking form of [`Handle::get_versioned`].

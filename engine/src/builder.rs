@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gridkv_cluster::topology::endpoint::Endpoint;
-use gridkv_net::transport::{self, Transport};
+use gridkv_net::transport::Transport;
 use gridkv_storage::disk::SyncMethod;
-use gridkv_storage::{Backend, Durability, Eviction, Registry};
+use gridkv_storage::{Backend, Durability, Eviction, RemovalCause};
 
-use crate::local::Service;
-use crate::node::start::Threads;
+use crate::node::start::{Extensions, Threads};
 use crate::{Config, ConfigError, Cores, Engine, Idle, Local, LocalCore, OpenError};
 #[cfg(doc)]
 use crate::{Handle, SetOptions};
@@ -18,9 +17,7 @@ use crate::{Handle, SetOptions};
 /// Options for opening an engine.
 pub struct Builder {
     config: Config,
-    registry: Registry,
-    transports: transport::Registry,
-    services: Vec<Service>,
+    extensions: Extensions,
 }
 
 impl std::fmt::Debug for Builder {
@@ -31,12 +28,7 @@ impl std::fmt::Debug for Builder {
 
 impl Default for Builder {
     fn default() -> Self {
-        Self {
-            config: Config::embedded(),
-            registry: Registry::default(),
-            transports: transport::Registry::default(),
-            services: Vec::new(),
-        }
+        Self { config: Config::embedded(), extensions: Extensions::default() }
     }
 }
 
@@ -106,6 +98,37 @@ impl Builder {
     #[must_use]
     pub fn change_log(mut self, bytes: usize) -> Self {
         self.config.change_log = Some(bytes);
+        self
+    }
+
+    /// Sets the memory for copies of records that callers read in their own threads: see [`Handle::get`]. By default
+    /// 64 MiB, which are taken as they are needed; 0 turns it off.
+    #[must_use]
+    pub fn shared_reads(mut self, bytes: usize) -> Self {
+        self.config.shared_reads = (bytes > 0).then_some(bytes.min(16 << 30));
+        self
+    }
+
+    /// Also keeps all keys in their order, so that [`Keys::range`](crate::Keys::range) costs what it finds. That takes a
+    /// second copy of each key in memory, outside of `max_memory`; with `file`, all keys are read when the engine is opened.
+    #[must_use]
+    pub fn ordered_index(mut self, is_kept: bool) -> Self {
+        self.config.has_ordered_index = is_kept;
+        self
+    }
+
+    /// Calls `listener` with each key whose value is freed because it has expired or is evicted; in a cluster, on each
+    /// node with a copy. Writes and deletions are in [`Handle::changes`].
+    ///
+    /// It runs on the key's core, which does nothing else meanwhile: send the key to a channel, and do the work elsewhere.
+    /// A panic in it is logged. With `file`, the keys that have an expiry are kept in memory for it, and an expiry may be
+    /// reported again after a restart.
+    #[must_use]
+    pub fn on_removal(
+        mut self,
+        listener: impl Fn(&[u8], RemovalCause) + Send + Sync + 'static,
+    ) -> Self {
+        self.extensions.on_removal = Some(Arc::new(listener));
         self
     }
 
@@ -189,14 +212,14 @@ impl Builder {
     /// Adds a storage backend, or replaces the one with this name.
     #[must_use]
     pub fn register_backend(mut self, name: &str, backend: Backend) -> Self {
-        self.registry.register(name, backend);
+        self.extensions.registry.register(name, backend);
         self
     }
 
     /// Adds a transport between nodes, or replaces the one with this name. The option `transport` chooses it.
     #[must_use]
     pub fn register_transport(mut self, name: &str, transport: Transport) -> Self {
-        self.transports.register(name, transport);
+        self.extensions.transports.register(name, transport);
         self
     }
 
@@ -208,7 +231,7 @@ impl Builder {
         mut self,
         task: impl Fn(Local) -> F + Send + Sync + 'static,
     ) -> Self {
-        self.services.push(Arc::new(move |local| Box::pin(task(local))));
+        self.extensions.services.push(Arc::new(move |local| Box::pin(task(local))));
         self
     }
 
@@ -219,8 +242,7 @@ impl Builder {
     /// [`OpenError`], with a remedy for each case; nothing is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
-        let (threads, _) =
-            Threads::start(self.config, self.registry, self.transports, self.services, false)?;
+        let (threads, _) = Threads::start(self.config, self.extensions, false)?;
         let mut engine = Engine { admin: None, threads };
         engine.start_admin(admin)?;
         Ok(engine)
@@ -237,8 +259,7 @@ impl Builder {
     /// When the thread already has an executor of [`glommio`], as with a second `LocalCore`.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
-        let (threads, hosted) =
-            Threads::start(self.config, self.registry, self.transports, self.services, true)?;
+        let (threads, hosted) = Threads::start(self.config, self.extensions, true)?;
         let engine = Engine { admin: None, threads };
         let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
         core.engine_mut().start_admin(admin)?;

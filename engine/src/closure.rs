@@ -3,9 +3,14 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::{Current, Shard, Update};
+use gridkv_storage::RemovalCause;
+
+/// The service's listener for values that expire or are evicted.
+pub(crate) type OnRemoval = Arc<dyn Fn(&[u8], RemovalCause) + Send + Sync>;
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };

@@ -112,6 +112,11 @@ pub struct Config {
     pub max_value: usize,
     /// Memory for the latest changes, in bytes, for clients that follow them; `None` to keep none.
     pub change_log: Option<usize>,
+    /// Memory for copies of records that callers of the API read in their own threads, in bytes; `None` to ask a core for
+    /// each read. At most a quarter of `max_memory` is used, in addition to that.
+    pub shared_reads: Option<usize>,
+    /// Whether all keys are also kept in their order, in memory, so that a walk over a range costs what it finds.
+    pub has_ordered_index: bool,
     /// Whether each core stays on one processor.
     pub is_pinned: bool,
     /// What a core does while it has no work.
@@ -192,6 +197,8 @@ impl Default for Config {
             eviction: Eviction::Refuse,
             max_value: 0,
             change_log: None,
+            shared_reads: None,
+            has_ordered_index: false,
             is_pinned: true,
             idle: Idle::Auto,
             max_clients: 0,
@@ -290,7 +297,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The embedded engine's defaults: those of the program, but without listeners, and with one core that is not pinned.
+    /// The embedded engine's defaults: those of the program, but without listeners, with one core that is not
+    /// pinned, and with 64 MiB for shared reads.
     #[must_use]
     pub fn embedded() -> Self {
         Self {
@@ -298,6 +306,7 @@ impl Config {
             admin: None,
             cores: Cores::Count(1),
             is_pinned: false,
+            shared_reads: Some(64 << 20),
             ..Self::default()
         }
     }
@@ -313,7 +322,7 @@ impl Config {
 
     /// The error describes the allowed values; it is `None` for an unknown name.
     pub(crate) fn parse(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
-        let text = text.trim();
+        let (text, buffer) = (text.trim(), |text: &str| size(text, 64 << 10, 16 << 30));
         match name {
             "listen" => self.listen = addresses(text)?,
             "socket_mode" => self.socket_mode = permissions(text)?,
@@ -351,11 +360,19 @@ impl Config {
             }
             "eviction" => self.eviction = eviction(text)?,
             "max_value" => self.max_value = size(text, 1, 512 << 20)?,
-            "change_log" => {
-                self.change_log = or_word(text, "off", |text| size(text, 64 << 10, 16 << 30))?;
-            }
+            "change_log" => self.change_log = or_word(text, "off", buffer)?,
+            "shared_reads" => self.shared_reads = or_word(text, "off", buffer)?,
+            "ordered_index" => self.has_ordered_index = flag(text)?,
             "pinned" => self.is_pinned = flag(text)?,
             "idle" => self.idle = idle(text)?,
+            name => return self.set_of_clients(name, text),
+        }
+        Ok(())
+    }
+
+    /// Sets an option about clients, or passes it on.
+    fn set_of_clients(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+        match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
             "client_timeout" => self.client_timeout = duration(text)?,
             "output_timeout" => self.output_timeout = duration(text)?,
@@ -521,6 +538,10 @@ impl Config {
             "change_log" => {
                 self.change_log.map_or_else(|| "off".to_owned(), |size| bytes(size as u64))
             }
+            "shared_reads" => {
+                self.shared_reads.map_or_else(|| "off".to_owned(), |size| bytes(size as u64))
+            }
+            "ordered_index" => self.has_ordered_index.to_string(),
             "pinned" => self.is_pinned.to_string(),
             "idle" => match self.idle {
                 Idle::Auto => "auto".to_owned(),

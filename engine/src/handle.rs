@@ -1,24 +1,24 @@
 //! The embedded API: a store without sockets.
 //!
-//! A call is a closure that is posted to the core that owns the key. The answer comes back through
+//! A read is answered in the calling thread if it can be. Any other call is a closure that is posted to the core that owns the key. The answer comes back through
 //! a one-shot channel, so the future works under any executor. If the future of a write is dropped,
 //! the write may or may not take effect.
 
+mod reads;
 mod work;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use gridkv_cluster::replication::{Level, Level as Consistency};
-use gridkv_cluster::{ShardRange, Token, Version, WallTime};
+use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Copies, JobHeader, JobResult, once, repeatable, repeatable_about};
 use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
-use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
 use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
@@ -80,27 +80,6 @@ impl Handle {
 
     pub(crate) fn level(&self) -> Level {
         self.level
-    }
-
-    /// The value of `key`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`]; with a store on disk also
-    /// [`Error::Read`], and [`Error::NotDurable`] for a value whose write will not be durable.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let key = key.as_ref().to_vec();
-        self.on_owner(Access::Read, key, |shard, key| Ok(shard.get(key)?.map(<[u8]>::to_vec))).await
-    }
-
-    /// The value of `key` with its version, for a later compare-and-set.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
-    pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| shard.get_versioned(key);
-        self.on_owner(Access::Read, key.as_ref().to_vec(), get).await
     }
 
     /// Sets `key` to a value that does not expire.
@@ -242,16 +221,6 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, copies).await
     }
 
-    /// Whether `key` has a value.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
-    pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let exists = |shard: &mut Shard, key: &[u8]| shard.exists(key);
-        self.on_owner(Access::Read, key.as_ref().to_vec(), exists).await
-    }
-
     /// Adds `delta` to the decimal integer under `key`, which counts as 0 if the key has no value.
     /// Returns the sum.
     ///
@@ -276,23 +245,6 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let copies = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, copies).await
-    }
-
-    /// The time until `key` expires: `None` without a value, `Some(None)` if it never expires.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
-    pub async fn time_to_live(
-        &self,
-        key: impl AsRef<[u8]>,
-    ) -> Result<Option<Option<Duration>>, Error> {
-        let left = |shard: &mut Shard, key: &[u8]| {
-            let now = shard.now();
-            let left = |at: Option<WallTime>| at.map(|at| at.saturating_since(now));
-            Ok(shard.expires_at(key)?.map(left))
-        };
-        self.on_owner(Access::Read, key.as_ref().to_vec(), left).await
     }
 
     /// Like [`Handle::run_on_all`], for work on this node's own copies.
@@ -410,6 +362,7 @@ impl Handle {
         ShardRange::owner(self.token_of(key.as_ref()), self.node.layout.shard_count).0
     }
 
+    #[inline]
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
         self.node.token_keys.current().token(key)
     }

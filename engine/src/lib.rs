@@ -68,6 +68,7 @@ pub mod guide;
 mod handle;
 mod health;
 mod listen;
+mod loads;
 mod local;
 mod local_core;
 mod metrics;
@@ -85,6 +86,7 @@ mod snapshot;
 mod strangers;
 mod tls;
 mod token_keys;
+mod value;
 mod walk;
 
 use std::net::SocketAddr;
@@ -107,7 +109,7 @@ pub use gridkv_net::transport;
 pub use gridkv_storage as storage;
 pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
-pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, Stats};
+pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause, Stats};
 
 pub use crate::batch::{Batch, BatchResult};
 pub use crate::blocking::Blocking;
@@ -128,6 +130,7 @@ pub use crate::local_core::LocalCore;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
+pub use crate::value::ValueGuard;
 pub use crate::walk::{BlockingKeys, Keys, Page};
 pub use gridkv_core::error::{Error, Outcome};
 pub use gridkv_core::shard::{

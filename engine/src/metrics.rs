@@ -143,7 +143,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     }
     write_access(&mut out, handle);
     metric(&mut out, "uptime_seconds", "gauge", "Time since the start.", uptime);
-    let sums: [(&str, &str, u64); 17] = [
+    let sums: [(&str, &str, u64); 18] = [
         ("commands_total", "Commands begun.", counters.commands),
         ("errors_total", "Error replies.", counters.errors.total),
         ("forwarded_total", "Requests forwarded to another core.", counters.forwarded),
@@ -169,6 +169,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
         ("output_bytes_total", "Bytes sent to clients.", counters.output_bytes),
         ("hits_total", "Lookups that found a value.", store.hit_count),
         ("misses_total", "Lookups that found none.", store.miss_count),
+        ("shared_reads_total", "Reads in callers' threads, estimated.", store.shared_read_count),
         ("expired_total", "Records that died of their expiry.", store.expired_count),
         ("evicted_total", "Records evicted to make room.", store.evicted_count),
         ("turns_total", "Turns of the cores' loops.", counters.turns),

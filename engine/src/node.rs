@@ -14,8 +14,10 @@ use gridkv_cluster::WallTime;
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
+use gridkv_storage::read_index::IndexReader;
 
 use crate::changes::Followed;
+use crate::closure::OnRemoval;
 use crate::cluster::reports::Reports;
 use crate::cluster::start::ClusterNode;
 use crate::config::Config;
@@ -23,6 +25,7 @@ use crate::config::rewrite::Changed;
 use crate::cpus::Places;
 use crate::events::Events;
 use crate::listen::ClientListener;
+use crate::loads::Loads;
 use crate::runtime::fork::Process;
 use crate::runtime::mailbox::Port;
 use crate::server::commands::Handler;
@@ -72,6 +75,10 @@ pub(crate) struct Node {
     pub(crate) reports: Reports,
     /// The latest changes, if the engine keeps them.
     pub(crate) followed: Option<Followed>,
+    /// By shard; empty without `shared_reads`.
+    pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
+    pub(crate) on_removal: Option<OnRemoval>,
+    pub(crate) loads: Loads,
     /// Notified when a core stops.
     pub(crate) core_stops: Event,
     /// Calls are refused once this is set.

@@ -62,14 +62,17 @@ pub(crate) fn set_core(is_core: bool) {
 }
 
 /// Whether this thread is a core's.
+#[inline]
 pub(crate) fn is_core() -> bool {
     IS_CORE.get()
 }
 
 /// Runs a call of a thread that does nothing else meanwhile.
+#[inline]
 pub(crate) fn blocked<T>(call: impl FnOnce() -> T) -> T {
     struct Reset(bool);
     impl Drop for Reset {
+        #[inline]
         fn drop(&mut self) {
             IS_BLOCKED.set(self.0);
         }

@@ -17,6 +17,7 @@
 //! is not durable yet ([`Log::unsettled`]). A store without a log is always durable.
 
 mod eviction;
+mod observer;
 mod stats;
 
 use std::path::PathBuf;
@@ -29,6 +30,7 @@ use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, Wa
 use crate::disk::{IoPort, SharedRoom, SyncMethod};
 
 pub use self::eviction::Eviction;
+pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::stats::{LogStats, Stats};
 
 /// The state that a deleted or expired record leaves.
@@ -385,6 +387,13 @@ pub trait Records {
     fn release(&mut self, ticket: Ticket) {
         let _ = ticket;
     }
+
+    /// Tells `observer` from now on of each value that expires or is evicted. A store that does so lets other threads
+    /// read copies of its records, without a call of [`Records::get`].
+    fn observe(&mut self, observer: Observer) -> Reporting {
+        drop(observer);
+        Reporting::Nothing
+    }
 }
 
 /// The log of a store, and what the core does for it. The defaults are those of a store without one.
@@ -654,8 +663,9 @@ pub mod parts {
 
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-        Lookup, ReadError, Records, Replicable, Stats, Step, Ticket, ambassador_impl_Keyspace,
-        ambassador_impl_Log, ambassador_impl_Records, ambassador_impl_Replicable,
+        Lookup, Observer, ReadError, Records, Replicable, Reporting, Stats, Step, Ticket,
+        ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
+        ambassador_impl_Replicable,
     };
     // Also where something else has the name.
     pub use super::{Keyspace as _, Log as _, Records as _, Replicable as _};

@@ -13,7 +13,8 @@
 //!
 //! The [`registry`] finds them by their names. Each backend is a cargo feature, on by default, and passes the checks in [`contract`]. [`replicated`]
 //! combines a store with its replica. [`sync_log`] keeps a shard's latest mutations for its replicas, and
-//! [`changes`] the mutations that a store has applied, for followers. [`directory`] is the place of all files.
+//! [`changes`] the mutations that a store has applied, for followers. [`read_index`] has copies of records for other threads.
+//! [`directory`] is the place of all files.
 //!
 //! [`Mutation`]: gridkv_cluster::Mutation
 //! [`Version`]: gridkv_cluster::Version
@@ -37,6 +38,9 @@ mod lfu;
 mod lsm;
 #[cfg(feature = "memory")]
 pub mod memory;
+#[expect(unsafe_code, reason = "intrinsics")]
+mod processor;
+pub mod read_index;
 pub mod registry;
 pub mod replicated;
 pub mod sync_log;
@@ -45,8 +49,8 @@ mod table;
 
 pub use backend::{
     Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, KeyRange, Keyspace, Log,
-    LogPosition, LogStats, Lookup, OnDisk, Options, ReadError, Record, Records, Replicable, Stats,
-    Step, Storage, Ticket, Tombstones,
+    LogPosition, LogStats, Lookup, Observer, OnDisk, Options, ReadError, Record, Records,
+    RemovalCause, Replicable, Reporting, Stats, Step, Storage, StoreEvent, Ticket, Tombstones,
 };
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;

@@ -46,5 +46,9 @@ impl Records for Fragile {
         self.0.admit(mutations, now)
     }
 
+    fn observe(&mut self, observer: Observer) -> Reporting {
+        self.0.observe(observer)
+    }
+
     fn prefetch(&self, _: &[Token]) {}
 }

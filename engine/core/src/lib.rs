@@ -12,7 +12,7 @@
 //! Services use `gridkv`: what that does not re-export may change with any version.
 //!
 //! - [`commands`]: the table of all commands, and those on keys; [`scripts`]; [`acl`]: the rights to send them
-//! - [`shard`], [`shards`]: the stores, and what a call has to [`wait`] for
+//! - [`shard`], [`shards`]: the stores, and what a call has to [`wait`] for; [`views`]: what is derived from them
 //! - [`disk_queue`]: work that cannot run yet; [`forward`]: work for other cores; [`job`]: calls of the embedded API
 //! - [`transaction`]: several keys as one; [`walk`]: all keys, step by step
 //! - [`replication`]: one core's part in a cluster
@@ -43,5 +43,6 @@ pub mod scripts;
 pub mod shard;
 pub mod shards;
 pub mod transaction;
+pub mod views;
 pub mod wait;
 pub mod walk;

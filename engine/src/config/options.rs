@@ -46,7 +46,8 @@ impl OptionInfo {
             "cores" | "cpus" | "shards" | "pinned" | "idle" => "Processors",
             "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval"
             | "snapshot_every" | "snapshot_keep" => "Storage",
-            "cache" | "max_memory" | "eviction" | "max_value" | "change_log" => "Memory",
+            "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
+            | "ordered_index" => "Memory",
             "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
             | "large_request" | "large_reply" | "latency_threshold" | "trace_sample" | "otlp" => {
                 "Log"
@@ -144,6 +145,18 @@ pub const OPTIONS: &[OptionInfo] = &[
         "SIZE|off",
         "off",
         "buffer of recent changes, for keyspace notifications and the change stream of the API",
+    ),
+    option(
+        "shared_reads",
+        "SIZE|off",
+        "off",
+        "copies of records that the embedded API reads without asking a core (64MiB in the library)",
+    ),
+    option(
+        "ordered_index",
+        "true|false",
+        "false",
+        "whether keys are also kept sorted in memory, for ranges and prefixes of the embedded API (lsm needs none)",
     ),
     option("pinned", "true|false", "true", "whether each core keeps to one processor"),
     option(

@@ -8,17 +8,21 @@ use std::time::Instant;
 
 use gridkv_cluster::ShardRange;
 use gridkv_core::account::Unread;
+use gridkv_core::error::Outcome;
 use gridkv_core::machine::{Core, Setup};
 use gridkv_core::scripts::cache::ScriptCache;
-use gridkv_core::shard::ShardOptions;
+use gridkv_core::shard::{Shard, ShardOptions};
+use gridkv_core::views::{RemovalListener, ViewOptions};
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
-use gridkv_storage::{Options, Registry, Storage, Tombstones};
+use gridkv_storage::read_index::read_index;
+use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
 use super::{Node, RING};
+use crate::closure;
 use crate::cluster::start::ClusterNode;
 use crate::data::Data;
-use crate::error::OpenError;
+use crate::error::{OpenError, wrong};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::counters::Counters;
 use crate::runtime::hot_keys::HotKeys;
@@ -49,7 +53,9 @@ pub(super) fn build_core(
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let io = IoPort::new();
     let open = |index| open_store(index, node, registry, data, &io);
-    let core = core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    let mut core =
+        core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
     let unread = Unread::default();
     let now = Instant::now();
@@ -112,6 +118,40 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         }
     }
     core
+}
+
+/// Gives a shard its read index, its order of keys and its listener, as far as the node has them.
+fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
+    let config = &node.config;
+    let is_ordered = config.has_ordered_index && config.storage != "lsm";
+    if config.shared_reads.is_none() && !is_ordered && node.on_removal.is_none() {
+        return Ok(());
+    }
+    let read_index = config.shared_reads.map(|bytes| {
+        let bytes = bytes.min(config.max_memory.map_or(usize::MAX, |bytes| (bytes / 4) as usize));
+        let index = read_index(bytes / usize::from(node.layout.shard_count));
+        node.index_readers[usize::from(shard.index())].get_or_init(|| index.reader());
+        index
+    });
+    let listener = node.on_removal.clone().map(|listener| -> RemovalListener {
+        Box::new(move |key, cause| {
+            if let Err(error) = closure::catch(Outcome::NotApplied, || listener(key, cause)) {
+                tracing::error!(%error, "the listener for removals has failed");
+            }
+        })
+    });
+    let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
+    if reporting == Reporting::Nothing && node.on_removal.is_some() {
+        return Err(wrong("storage", "`on_removal` needs a backend with `Records::observe`"));
+    }
+    let loaded: Result<(), Box<dyn std::error::Error>> =
+        shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
+    io.stop_driving();
+    loaded.map_err(|error| {
+        OpenError::Storage(format!(
+            "`ordered_index` and `on_removal` have to read all keys: {error}"
+        ))
+    })
 }
 
 fn open_store(

@@ -27,6 +27,7 @@ use super::Node;
 use super::build::{build_core, describe};
 use super::ending::is_full;
 use crate::changes::Followed;
+use crate::closure::OnRemoval;
 use crate::cluster::reports::Reports;
 use crate::cluster::start::{ClusterNode, check_alone};
 use crate::config::Config;
@@ -36,6 +37,7 @@ use crate::error::{OpenError, ShutdownError};
 use crate::events::Events;
 use crate::handle::Handle;
 use crate::listen::{Listeners, SocketFile};
+use crate::loads::Loads;
 use crate::local::{Local, Service};
 use crate::metrics::resident_bytes;
 use crate::runtime::clock::wall_time;
@@ -61,6 +63,15 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Interval between two checks whether something has ended.
 pub(super) const LOOK: Duration = Duration::from_millis(1);
+
+/// The code that the embedding service adds to a node.
+#[derive(Default)]
+pub(crate) struct Extensions {
+    pub(crate) registry: Registry,
+    pub(crate) transports: Transports,
+    pub(crate) services: Vec<Service>,
+    pub(crate) on_removal: Option<OnRemoval>,
+}
 
 pub(crate) struct Threads {
     pub(crate) node: Arc<Node>,
@@ -133,9 +144,7 @@ impl Threads {
     /// [`OpenError`]; nothing is left running.
     pub(crate) fn start(
         mut config: Config,
-        registry: Registry,
-        transports: Transports,
-        services: Vec<Service>,
+        Extensions { registry, transports, services, on_removal }: Extensions,
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
         know_backend(&mut config, &registry)?;
@@ -157,7 +166,6 @@ impl Threads {
                 ClusterNode::open(&config, &transports, data.directory(), served, started_wall)?
             }
         };
-        let users = config.users()?;
         let node = Arc::new(Node {
             changed: Changed::default(),
             process: Process::current(),
@@ -180,6 +188,12 @@ impl Threads {
             snapshots: Snapshots::new(data.as_ref(), started_wall, config.snapshot_every),
             events: Events::default(),
             reports: Reports::default(),
+            index_readers: vec![
+                OnceLock::new();
+                config.shared_reads.map_or(0, |_| shard_count.into())
+            ],
+            on_removal,
+            loads: Loads::default(),
             core_stops: Event::new(),
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
@@ -187,7 +201,7 @@ impl Threads {
             shutdown_requested: AtomicBool::new(false),
             handlers: handlers::by_place(),
             scripts: ScriptRegistry::default(),
-            users,
+            users: config.users()?,
             log: Mutex::new(config.log.clone()),
             config,
         });

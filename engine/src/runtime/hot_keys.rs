@@ -106,6 +106,11 @@ impl HotKeys {
         }
     }
 
+    /// Notes a request that stands for `count` of them.
+    pub(crate) fn note_sample(&mut self, token: Token, key: &[u8], count: u32) {
+        (0..count / SAMPLED_ONE_IN).for_each(|_| self.present.count(token, key));
+    }
+
     /// Whether to sample the next request.
     #[inline]
     fn is_due(&mut self) -> bool {

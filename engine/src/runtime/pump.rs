@@ -152,6 +152,7 @@ impl Pump<'_> {
         state.latencies.begin_turn(state.now);
         let mut watch = Watch::start(state.now);
         state.core.shards.set_now(wall_time());
+        state.take_samples();
         let has_served = server.handle_events(state);
         let has_served = server.serve_ready(state) || has_served;
         watch.lap(&turns, Phase::Clients, has_served);

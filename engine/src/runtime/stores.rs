@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
 use gridkv_core::machine::CoreOutput;
+use gridkv_core::views::SAMPLED_ONE_IN;
 
 use super::clock::wall_time;
 use super::{CoreState, Runtime};
@@ -20,6 +21,15 @@ impl CoreState {
     /// The time of the present turn, for state machines; the wall clock is read anew.
     pub(crate) fn time(&self) -> Now {
         Now { at: self.instant(), wall: wall_time() }
+    }
+
+    /// Lets eviction and the report of hot keys know of reads in other threads.
+    pub(crate) fn take_samples(&mut self) {
+        for shard in self.core.shards.iter_mut() {
+            shard.take_samples(|key| {
+                self.hot_keys.note_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
+            });
+        }
     }
 
     /// The longest time that the core may sleep before its stores need a turn; `None` for no limit.

@@ -118,8 +118,8 @@ impl Keys {
 
     /// Returns only keys in a range of bytes.
     ///
-    /// Storage `lsm` keeps the order of keys: there the walk is in this order, and looks at no others. With any other
-    /// storage it looks at all keys, and is in no particular order. In a cluster, all nodes must keep the order.
+    /// With storage `lsm` or an [ordered index](crate::Builder::ordered_index) the walk is in the order of keys, and costs
+    /// what it finds. Otherwise it looks at all keys, and is in no particular order. In a cluster, all nodes must keep the order.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -20,6 +20,9 @@ pub struct Stats {
     pub hit_count: u64,
     /// Lookups without a value, since the last reset.
     pub miss_count: u64,
+    /// Reads that were answered in the caller's thread, since the last reset: an estimate from one in 64. Only these
+    /// samples count as hits and misses.
+    pub shared_read_count: u64,
     /// Records that have expired, since the last reset.
     pub expired_count: u64,
     /// Records evicted to make room, since the last reset.
@@ -37,6 +40,7 @@ impl Stats {
         self.memory_bytes += other.memory_bytes;
         self.hit_count += other.hit_count;
         self.miss_count += other.miss_count;
+        self.shared_read_count += other.shared_read_count;
         self.expired_count += other.expired_count;
         self.evicted_count += other.evicted_count;
     }

@@ -83,8 +83,8 @@ pub use self::recover::{Damage, Recovered};
 use self::scrub::Scrub;
 use self::walks::Walks;
 use crate::backend::{
-    DiskOptions, Durability, Entry, Error, Keyspace as _, LogPosition, Lookup, Options, Record,
-    Storage, Tombstones,
+    DiskOptions, Durability, Entry, Error, Keyspace as _, LogPosition, Lookup, Observer, Options,
+    Record, RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
@@ -147,6 +147,7 @@ pub struct FileStorage<D> {
     draws: VecDeque<Ident>,
     now: WallTime,
     counters: Counters,
+    observer: Option<Observer>,
     damaged_count: u64,
     /// Places where an unknown number of records was lost before the store was opened.
     lost_count: u64,
@@ -360,6 +361,11 @@ impl<D: Disk> FileStorage<D> {
     /// Ends an expired record.
     fn expire(&mut self, ident: Ident) {
         self.counters.expired_count += 1;
+        if let Some(observer) = &self.observer
+            && let Some(token) = self.range.token_at(ident.position)
+        {
+            observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
+        }
         let Some(known) = self.index.find(ident) else { return };
         match self.tombstones {
             Tombstones::Drop => {

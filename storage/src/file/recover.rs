@@ -173,6 +173,7 @@ impl<D: Disk> FileStorage<D> {
             draws: VecDeque::new(),
             now: WallTime::EPOCH,
             counters: Counters::default(),
+            observer: None,
             damaged_count: 0,
             lost_count: 0,
             damaged_places: BTreeSet::new(),

@@ -14,7 +14,7 @@ use super::walks::Content;
 use super::{Counters, FileStorage, WALK_LOADS_MAX, is_past};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup,
-    ReadError, Records, Replicable, Stats, Step, Ticket, Tombstones,
+    Observer, ReadError, Records, Replicable, Reporting, Stats, Step, Ticket, Tombstones,
 };
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -175,6 +175,11 @@ impl<D: Disk> Records for FileStorage<D> {
             Some(known) => self.read_now(ident, &known),
             None => Ok(self.reads.ticket()),
         }
+    }
+
+    fn observe(&mut self, observer: Observer) -> Reporting {
+        self.observer = Some(observer);
+        Reporting::Tokens
     }
 
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
@@ -537,6 +542,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             memory_bytes: self.memory_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
+            shared_read_count: 0,
             expired_count: self.counters.expired_count,
             evicted_count: 0,
         }

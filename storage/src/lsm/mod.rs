@@ -59,8 +59,8 @@ use self::threads::{
     Answers, DELETION_BYTES_MIN, Done, Job, ROOM_BYTES_MIN, Readers, Sync, Trees, Writer,
 };
 use crate::backend::{
-    DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Options, ReadError,
-    Storage, Tombstones,
+    DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Observer, Options,
+    ReadError, RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Bell;
@@ -120,6 +120,7 @@ pub(crate) struct LsmStorage {
     rng: Rng,
     now: WallTime,
     counters: Counters,
+    observer: Option<Observer>,
 }
 
 /// A random draw that needs blocks which are being read.
@@ -242,6 +243,7 @@ impl LsmStorage {
             now: WallTime::EPOCH,
             rng: Rng::with_seed(options.seed),
             counters: Counters::default(),
+            observer: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         Ok(store)
@@ -329,6 +331,9 @@ impl LsmStorage {
     fn expire(&mut self, token: Token, key: &[u8], known: RecordMeta) {
         self.counters.expired_count += 1;
         let RecordMeta { version, expires_at, .. } = known;
+        if let Some(observer) = self.observer.as_ref().filter(|_| version > self.state.cleared) {
+            observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
+        }
         // A record that was removed leaves nothing, as the floor speaks for it.
         if self.tombstones == Tombstones::Keep && version > self.state.cleared {
             let ended = Mutation { key, value: None, version, expires_at };

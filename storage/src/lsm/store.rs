@@ -13,7 +13,8 @@ use super::threads::{DELETION_BYTES_MIN, Job, ROOM_BYTES_MIN, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-    Lookup, ReadError, Record, Records, Replicable, Stats, Step, Ticket, Tombstones,
+    Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Stats, Step, Ticket,
+    Tombstones,
 };
 
 /// Most records that are read for one ticket: nothing in memory tells how long they are.
@@ -132,6 +133,11 @@ impl Records for LsmStorage {
         self.counters.read_count += 1;
         self.pin(token, key, stored, 1);
         Ok(self.loads.hold_now((token, key.into())))
+    }
+
+    fn observe(&mut self, observer: Observer) -> Reporting {
+        self.observer = Some(observer);
+        Reporting::Keys
     }
 
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
@@ -489,6 +495,7 @@ impl Keyspace for LsmStorage {
             memory_bytes: self.memory_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
+            shared_read_count: 0,
             expired_count: self.counters.expired_count,
             evicted_count: 0,
         }

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use super::MemoryStorage;
-use crate::backend::{Error, Eviction, Ticket, Tombstones};
+use crate::backend::{Error, Eviction, RemovalCause, Ticket, Tombstones};
 use crate::lfu::Sketch;
 use crate::table::item::Item;
 use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
@@ -244,14 +244,12 @@ impl MemoryStorage {
             lfu.sketch.set_key_count(self.table.totals().key_count);
         }
         let item = self.table.item(place);
-        if is_expired(item, now) {
-            self.counters.expired_count += 1;
-        } else {
-            self.counters.evicted_count += 1;
-        }
+        let cause =
+            if is_expired(item, now) { RemovalCause::Expired } else { RemovalCause::Evicted };
         if self.tombstones == Tombstones::Drop {
             self.floor = self.floor.max(item.version());
         }
+        self.note_removal(place, cause);
         self.table.remove(place);
         true
     }

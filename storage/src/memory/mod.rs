@@ -28,8 +28,9 @@ use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Options, ReadError, Record,
-    Records, Replicable, Stats, Step, Ticket, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, ReadError,
+    Record, Records, RemovalCause, Replicable, Reporting, Stats, Step, StoreEvent, Ticket,
+    Tombstones,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -68,6 +69,7 @@ pub struct MemoryStorage {
     sweep: Sweep,
     demolitions: VecDeque<Demolition>,
     counters: Counters,
+    observer: Option<Observer>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,6 +104,7 @@ impl MemoryStorage {
             sweep: Sweep::default(),
             demolitions: VecDeque::new(),
             counters: Counters::default(),
+            observer: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         store
@@ -115,13 +118,25 @@ impl MemoryStorage {
     /// Ends an expired record: its value is freed, or the whole item removed. The place is not
     /// valid after that.
     fn expire(&mut self, place: Place) {
-        self.counters.expired_count += 1;
+        self.note_removal(place, RemovalCause::Expired);
         match self.tombstones {
             Tombstones::Keep => self.table.bury(place),
             Tombstones::Drop => {
                 self.floor = self.floor.max(self.table.item(place).version());
                 self.table.remove(place);
             }
+        }
+    }
+
+    /// Counts and reports a value that the store is about to remove by itself.
+    fn note_removal(&mut self, place: Place, cause: RemovalCause) {
+        match cause {
+            RemovalCause::Expired => self.counters.expired_count += 1,
+            RemovalCause::Evicted => self.counters.evicted_count += 1,
+        }
+        if let Some(observer) = &self.observer {
+            let Entry { token, key, .. } = self.entry(place);
+            observer(StoreEvent::Removed { token, key: Some(key), cause });
         }
     }
 
@@ -402,6 +417,11 @@ impl Records for MemoryStorage {
         self.table.prefetch(tokens);
     }
 
+    fn observe(&mut self, observer: Observer) -> Reporting {
+        self.observer = Some(observer);
+        Reporting::Keys
+    }
+
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
         self.waiters.ready.pop_front().map(|ticket| (ticket, Ok(())))
     }
@@ -590,6 +610,7 @@ impl Keyspace for MemoryStorage {
             memory_bytes: self.memory_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
+            shared_read_count: 0,
             expired_count: self.counters.expired_count,
             evicted_count: self.counters.evicted_count,
         }

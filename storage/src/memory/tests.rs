@@ -418,12 +418,6 @@ fn walk_is_clamped_to_the_range() {
 }
 
 #[test]
-fn store_can_be_handed_to_its_core() {
-    fn is_send<T: Send>() {}
-    is_send::<MemoryStorage>();
-}
-
-#[test]
 fn same_seed_draws_the_same_keys() {
     let draw = |seed| {
         let mut store = MemoryStorage::new(&Options { seed, ..options(Tombstones::Drop) });

@@ -34,8 +34,11 @@ use gridkv_cluster::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
-use self::store::{Lack, View};
-use crate::backend::{Applied, Durability, Error, LogPosition, ReadError, Storage, Ticket};
+use self::store::{Followers, Lack, View};
+use crate::backend::{
+    Applied, Durability, Error, LogPosition, Observer, ReadError, Reporting, Storage, StoreEvent,
+    Ticket,
+};
 use crate::changes::ChangeLog;
 
 /// An answer to a coordinator.
@@ -81,8 +84,7 @@ pub struct Replicated<S> {
     /// Number of answers that ever had to wait.
     held_count: u64,
     answers: VecDeque<Answer<S>>,
-    /// Log of changes for followers of the store.
-    changes: Option<ChangeLog>,
+    followers: Followers,
 }
 
 impl<S> Replicated<S> {
@@ -102,7 +104,7 @@ impl<S> Replicated<S> {
             held: BTreeMap::new(),
             held_count: 0,
             answers: VecDeque::new(),
-            changes: None,
+            followers: Followers::default(),
         }
     }
 
@@ -292,7 +294,8 @@ impl<S> Replicated<S> {
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
-        if let Some(changes) = &mut self.changes {
+        self.followers.notify(StoreEvent::Cleared);
+        if let Some(changes) = &mut self.followers.changes {
             changes.push_cleared(version);
         }
         Ok(())
@@ -312,10 +315,8 @@ impl<S> Replicated<S> {
         now: WallTime,
     ) -> Result<Applied, Error> {
         let applied = self.store.apply(token, mutation, now)?;
-        if let Some(changes) = &mut self.changes
-            && applied != Applied::Superseded
-        {
-            changes.push(mutation);
+        if applied != Applied::Superseded {
+            self.followers.on_applied(token, mutation);
         }
         Ok(applied)
     }
@@ -324,19 +325,29 @@ impl<S> Replicated<S> {
     /// [`Records::apply_all`](crate::Records::apply_all).
     pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         self.store.apply_all(mutations, now);
-        if let Some(changes) = &mut self.changes {
-            mutations.iter().for_each(|(_, mutation)| changes.push(mutation));
-        }
+        mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
+    }
+
+    /// Forgets records as [`Replicable::forget`](crate::Replicable::forget) does, and tells the observer.
+    pub fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        self.followers.notify(StoreEvent::Cleared);
+        self.store.forget(first, last, budget)
+    }
+
+    /// Tells `observer` of all later changes, as far as the store reports its own.
+    pub fn observe(&mut self, observer: Observer) -> Reporting {
+        self.followers.observer = Some(Observer::clone(&observer));
+        self.store.observe(observer)
     }
 
     /// Sets the log of changes for followers.
     pub fn set_changes(&mut self, changes: ChangeLog) {
-        self.changes = Some(changes);
+        self.followers.changes = Some(changes);
     }
 
     /// Shows followers the changes that no crash can undo. Returns true when there are new ones.
     pub fn show_changes(&mut self) -> bool {
-        let Some(changes) = &mut self.changes else { return false };
+        let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
         let is_sure = self.durability != Durability::Commit;
         changes.settle(appended, if is_sure { appended } else { self.store.durable() })
@@ -361,7 +372,7 @@ impl<S> Replicated<S> {
             now: context.wall,
             lack: &mut lack,
             promise_at: &mut self.promise_at,
-            changes: self.changes.as_mut(),
+            followers: &mut self.followers,
         };
         match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
             Ok(answer) => {

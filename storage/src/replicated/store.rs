@@ -4,7 +4,9 @@ use gridkv_cluster::replication::{Applied, Records, Unready};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
-use crate::backend::{self, Accepted, Error, LogPosition, OnDisk, Storage, Ticket};
+use crate::backend::{
+    self, Accepted, Error, LogPosition, Observer, OnDisk, Storage, StoreEvent, Ticket,
+};
 use crate::changes::ChangeLog;
 
 /// Something that the store needs before a message can be answered.
@@ -16,6 +18,31 @@ pub(super) enum Lack {
     Record(Token, Vec<u8>),
 }
 
+/// Those who are told of a store's changes.
+#[derive(Default)]
+pub(super) struct Followers {
+    /// For other threads.
+    pub(super) changes: Option<ChangeLog>,
+    pub(super) observer: Option<Observer>,
+}
+
+impl Followers {
+    #[inline]
+    pub(super) fn on_applied(&mut self, token: Token, mutation: &Mutation<'_>) {
+        self.notify(StoreEvent::Applied(token, mutation));
+        if let Some(changes) = &mut self.changes {
+            changes.push(mutation);
+        }
+    }
+
+    #[inline]
+    pub(super) fn notify(&self, event: StoreEvent<'_>) {
+        if let Some(observer) = &self.observer {
+            observer(event);
+        }
+    }
+}
+
 /// The store, while one message is handled.
 pub(super) struct View<'a> {
     pub(super) store: &'a mut dyn Storage,
@@ -24,8 +51,7 @@ pub(super) struct View<'a> {
     pub(super) lack: &'a mut Option<Lack>,
     /// Log position of the last promise bound.
     pub(super) promise_at: &'a mut LogPosition,
-    /// Log of changes for followers of the store.
-    pub(super) changes: Option<&'a mut ChangeLog>,
+    pub(super) followers: &'a mut Followers,
 }
 
 impl View<'_> {
@@ -71,9 +97,7 @@ impl Records for View<'_> {
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         match self.store.apply(token, mutation, self.now) {
             Ok(backend::Applied::Won { replaced }) => {
-                if let Some(changes) = &mut self.changes {
-                    changes.push(mutation);
-                }
+                self.followers.on_applied(token, mutation);
                 Ok(Applied::Won { replaced })
             }
             Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),

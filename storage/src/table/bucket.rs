@@ -13,7 +13,7 @@
 //! stays until the segment is rebuilt.
 
 use super::heap::{Heap, HeapSlot};
-use super::processor::{equal_bytes, prefetch_line};
+use crate::processor::{equal_bytes, prefetch_line};
 
 /// Slots of a bucket.
 pub(super) const SLOT_COUNT: usize = 9;

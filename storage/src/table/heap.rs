@@ -40,7 +40,7 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 use gridkv_cluster::Mutation;
 
 use super::item::{Item, VALUE_ALIGNMENT, used_bytes, write_item};
-use super::processor::prefetch_line;
+use crate::processor::prefetch_line;
 
 /// Stamps are kept modulo this.
 pub(crate) const STAMP_COUNT: u16 = 1 << STAMP_BITS;

@@ -23,8 +23,6 @@ mod directory;
 pub(crate) mod heap;
 #[expect(unsafe_code, reason = "an item is header, key and value in one cell")]
 pub(crate) mod item;
-#[expect(unsafe_code, reason = "intrinsics")]
-pub(crate) mod processor;
 mod segment;
 mod sweep;
 pub(crate) mod trie;

@@ -37,6 +37,8 @@ use gridkv_core::transaction::Transaction;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
+use crate::shared_reads::SharedReads;
+
 /// Longest value, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Slots that a turn searches for values that have expired by every node's clock.
@@ -189,6 +191,7 @@ type Ended = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
 /// A core.
 pub(crate) struct Core {
     core: machine::Core,
+    shared_reads: SharedReads,
     ended: Ended,
     effects: VecDeque<Effect>,
 }
@@ -223,7 +226,9 @@ impl Core {
             clock,
             replication,
         };
-        Self { core: machine::Core::new(setup), ended: Ended::default(), effects: VecDeque::new() }
+        let mut core = machine::Core::new(setup);
+        let shared_reads = SharedReads::open(&mut core);
+        Self { core, shared_reads, ended: Ended::default(), effects: VecDeque::new() }
     }
 
     fn replication(&self) -> &Replication {
@@ -368,6 +373,7 @@ impl Core {
     /// Starts a call of the API for a key of this core.
     pub(crate) fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
         let token = self.core.shards.token_key().token(key);
+        self.shared_reads.watch(token, key);
         let call = SimulatedCall {
             tag,
             key: key.to_vec(),
@@ -520,6 +526,7 @@ impl Core {
     }
 
     fn turn_machine(&mut self, now: Now) {
+        self.shared_reads.step(&mut self.core);
         while self.tell(|it, shards| it.turn(now, shards)) {
             self.drain();
         }

@@ -61,6 +61,7 @@ mod rest;
 mod roll_back;
 mod rot;
 pub mod scale;
+mod shared_reads;
 pub mod shrink;
 pub mod standalone;
 mod store;

@@ -208,3 +208,29 @@ fn nodes_speak_through_the_transport_of_their_service() {
     until("its address is free", || TcpListener::bind(seed).is_ok());
     assert!(first.get("key").is_err());
 }
+
+#[test]
+fn level_one_reads_in_the_callers_thread() {
+    let (directory, seed) = (tempfile::tempdir().unwrap(), free_address());
+    let one = open(&directory.path().join("one"), seed, None);
+    let other = open(&directory.path().join("other"), free_address(), Some(seed));
+    let writer = one.handle().with_consistency(Consistency::All).blocking();
+    let reader = other.handle().with_consistency(Consistency::One).blocking();
+    let shares = |reader: &Blocking| {
+        let before = reader.stats().unwrap().shared_read_count;
+        (0..200).all(|_| reader.get("key").is_ok())
+            && reader.stats().unwrap().shared_read_count > before
+    };
+    until("the copy counts", || shares(&reader) && writer.set("key", "").is_ok());
+    for number in 0..50 {
+        writer.set("key", [number]).unwrap();
+        assert_eq!(reader.get("key"), Ok(Some(vec![number])));
+    }
+    assert_eq!(
+        writer.update("key", |_| panic!("on purpose")).map_err(|it| it.outcome()),
+        Err::<(), _>(gridkv::Outcome::NotApplied)
+    );
+    assert!(!shares(&other.handle().blocking()), "a quorum is asked each time");
+    writer.clear().unwrap();
+    assert_eq!(reader.get("key"), Ok(None));
+}

@@ -1,5 +1,6 @@
 //! The engine within a program: called from threads, from tasks, and from its own cores.
 
+mod caching;
 mod changes;
 mod closures;
 mod cores;
@@ -8,4 +9,5 @@ mod local_core;
 mod on_cores;
 mod ranges;
 mod several_keys;
+mod shared_reads;
 mod shutdown;

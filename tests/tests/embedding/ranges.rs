@@ -10,11 +10,21 @@ fn key(number: u32) -> Vec<u8> {
 /// with others it finds the same keys.
 #[test]
 fn range_has_the_same_keys_on_every_storage() {
-    for storage in ["lsm", "memory"] {
+    for (storage, is_ordered) in
+        [("lsm", true), ("memory", false), ("memory", true), ("file", true)]
+    {
         let directory = tempfile::tempdir().unwrap();
-        let builder =
-            Engine::builder().set("cores", "all").unwrap().storage(storage).data(directory.path());
-        let engine = builder.cores(2).shards(5).open().unwrap();
+        let open = || {
+            Engine::builder()
+                .storage(storage)
+                .data(directory.path())
+                .ordered_index(is_ordered)
+                .cores(2)
+                .shards(5)
+                .open()
+                .unwrap()
+        };
+        let mut engine = open();
         let store = engine.handle().blocking();
         let batches = (0..10_000).collect::<Vec<_>>();
         for numbers in batches.chunks(500) {
@@ -23,10 +33,15 @@ fn range_has_the_same_keys_on_every_storage() {
             assert!(batch.run_blocking().iter().all(Result::is_ok));
         }
         store.set("other", "v").unwrap();
+        if storage == "file" {
+            drop(engine);
+            engine = open();
+        }
+        let store = engine.handle().blocking();
         let in_order = |keys: Vec<Vec<u8>>| {
             let mut sorted = keys.clone();
             sorted.sort_unstable();
-            assert!(storage == "memory" || keys == sorted, "{storage} keeps the order");
+            assert!(!is_ordered || keys == sorted, "{storage} keeps the order");
             sorted
         };
         let found = store.keys().unwrap().range(key(2_000)..=key(7_000)).map(|key| {
@@ -44,6 +59,8 @@ fn range_has_the_same_keys_on_every_storage() {
         assert!(found.into_iter().eq((1_200..1_300).map(key)), "{storage}");
         assert_eq!(store.keys().unwrap().range("o"..).count(), 1);
         assert_eq!(store.keys().unwrap().range("z".."a").count(), 0);
+        store.clear().unwrap();
+        assert_eq!(store.keys().unwrap().count(), 0);
         engine.shutdown().unwrap();
     }
 }

@@ -17,7 +17,8 @@ use crate::commands::failure::Failure;
 use crate::disk_queue::{QueueId, Waiting};
 use crate::error::Error;
 use crate::job::Access;
-use crate::locks::{BranchId, Gated};
+use crate::locks::{BranchId, Gated, Locks};
+use crate::shards::Shards;
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
     BranchAddress, Execution, Participants, Report, TransactionId, TransactionStep, Vote,
@@ -137,6 +138,16 @@ impl Branches {
     }
 }
 
+/// Locks a key, for other threads too: one that has seen a transaction's write on another core must wait for it here.
+pub(super) fn lock(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
+    locks.lock(token, access);
+    if access != Access::Read
+        && let Some(mut views) = shards.of(token).views()
+    {
+        views.withdraw(token);
+    }
+}
+
 impl Core {
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
@@ -188,7 +199,7 @@ impl Core {
                 branch.awaited_count += 1;
                 self.disk_queue.push(Some(token), Waiting::Branch(id, branch.access), Waits::new());
             } else {
-                self.locks.lock(token, branch.access);
+                lock(&mut self.locks, &mut self.shards, token, branch.access);
             }
         }
         self.branches.wake(id, None, Vec::new());

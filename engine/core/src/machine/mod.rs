@@ -196,7 +196,7 @@ impl Core {
                     self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes));
                 }
                 Ended::Request { reply_to, part, bytes } => self.answer(reply_to, part, &bytes),
-                Ended::Job { job, end } => job.finish(end),
+                Ended::Job { job, end } => self.end_job(job, end),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {

@@ -1,7 +1,9 @@
 //! The way of work on one key: it runs at once, or waits for its turn and the disk; then its answer waits for the log.
 
 use gridkv_cluster::Token;
+use gridkv_cluster::replication::Level;
 
+use super::branches::lock;
 use super::{Core, CoreOutput};
 use crate::account::Effort;
 use crate::commands::Flag;
@@ -15,7 +17,7 @@ use crate::locks::Gated;
 use crate::replication::Incoming;
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
-use crate::shard::Shard;
+use crate::shard::{Key, Shard};
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
 
 impl Core {
@@ -171,7 +173,7 @@ impl Core {
         }) {
             if let Waiting::Branch(id, access) = entry.work {
                 if let QueueId::Key(token) = queue {
-                    self.locks.lock(token, access);
+                    lock(&mut self.locks, &mut self.shards, token, access);
                 }
                 self.branches.wake(id, entry.error, entry.tickets);
             } else if let Some(work) = self.run_again(entry.work, entry.error.take()) {
@@ -228,7 +230,31 @@ impl Core {
 
     /// Finishes a job that has run, once `holds` are durable. If there are any, that happens in a later call.
     pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
-        if holds.is_empty() { job.finish(Ok(())) } else { self.commit_queue.job(job, holds) }
+        if holds.is_empty() { self.end_job(job, Ok(())) } else { self.commit_queue.job(job, holds) }
+    }
+
+    /// Sends a job its result. Its caller is likely to read the key again.
+    pub(super) fn end_job(&mut self, job: Box<dyn Job>, end: Result<(), Error>) {
+        if let (Some(token), Access::Read | Access::Write, Ok(())) =
+            (job.token(), job.access(), &end)
+        {
+            self.publish(Key { bytes: job.key(), token }, job.level());
+        }
+        job.finish(end);
+    }
+
+    /// Lets other threads read a key of this core by themselves, if a read at `level` would be answered here at once.
+    pub fn publish(&mut self, key: Key<'_>, level: Level) {
+        let is_enough = self
+            .replication
+            .as_ref()
+            .is_none_or(|it| level == Level::One && it.serves_alone(key.token));
+        // A call that began before the node had joined has the token of another key.
+        let is_its =
+            !self.shards.was_rekeyed() || self.shards.token_key().token(key.bytes) == key.token;
+        if is_enough && is_its && !self.locks.forbid(key.token, Access::Read) {
+            self.shards.of(key.token).publish(key);
+        }
     }
 
     pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldAnswers) {

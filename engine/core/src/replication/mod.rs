@@ -132,6 +132,8 @@ pub struct Replication {
     last_at: Instant,
     refuses_until: Instant,
     is_draining: bool,
+    /// Whether other threads may read the copies here.
+    is_sharing: bool,
     /// Until then, some other nodes may not know that this one has started. It counts from the first
     /// message of another node.
     is_new_until: Option<Instant>,
@@ -187,6 +189,7 @@ impl Replication {
             last_at: Instant::ZERO,
             refuses_until: Instant::ZERO,
             is_draining: false,
+            is_sharing: false,
             is_new_until: None,
             incoming: VecDeque::new(),
             pending: BTreeMap::new(),
@@ -349,6 +352,7 @@ impl Replication {
             (state.topology.cleared(), state.topology.collection.collected());
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
         self.state = Some(state);
+        shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);
         self.clear_through(now, shards, cleared);
         self.forget_what_left(shards);
@@ -553,6 +557,7 @@ impl Replication {
                 break;
             }
         }
+        self.judge_sharing(now, shards);
         self.assert_invariants();
     }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::replication::{ReplicaState, Why};
-use gridkv_cluster::{NodeId, Now, Slot};
+use gridkv_cluster::{NodeId, Now, Slot, Token};
 
 use super::Replication;
+use crate::shard::Shard;
 use crate::shards::Shards;
 
 /// A reason why a core does not serve all keys at `quorum`.
@@ -75,5 +76,24 @@ impl Replication {
         let others = state.alive.iter().filter(is_open).copied();
         let own = state.own.filter(|_| state.replica_state != ReplicaState::Empty);
         others.chain(own).collect()
+    }
+}
+
+/// Reads at level `one` in other threads.
+impl Replication {
+    /// Whether this node would answer such a read from its own copy.
+    pub(crate) fn serves_alone(&self, token: Token) -> bool {
+        self.is_sharing
+            && self.coordinator.view().is_some_and(|view| view.own_copy(token).is_some())
+    }
+
+    /// Withdraws all records when the copies stop counting, or the clock cannot judge expiries.
+    pub(super) fn judge_sharing(&mut self, now: Now, shards: &Shards) {
+        let may_share = shards.iter().next().is_some_and(|shard| shard.views().is_some())
+            && self.replica_state() == ReplicaState::Serving
+            && self.coordinator.clock_trouble(now).is_none();
+        if std::mem::replace(&mut self.is_sharing, may_share) && !may_share {
+            shards.iter().for_each(Shard::withdraw_all);
+        }
     }
 }

@@ -17,12 +17,16 @@
 //! answer until then.
 
 pub(crate) mod dry_run;
+mod lacks;
 pub mod overlay;
 pub(crate) mod replica;
 mod snapshots;
 mod store;
 mod update;
+mod views;
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -34,11 +38,12 @@ use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats,
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
-use self::store::Lacks;
+use self::lacks::Lacks;
 pub use self::update::{Current, Update};
 use crate::account::Effort;
 use crate::error::Error;
 use crate::reply_to::Source;
+use crate::views::{SAMPLED_ONE_IN, Views};
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
@@ -156,6 +161,14 @@ pub struct Versioned {
     pub expires_at: Option<WallTime>,
 }
 
+impl Versioned {
+    /// A value as this version wrote it.
+    #[must_use]
+    pub const fn new(value: Vec<u8>, version: Version, expires_at: Option<WallTime>) -> Self {
+        Self { value, version, expires_at }
+    }
+}
+
 impl From<Record<'_>> for Versioned {
     fn from(Record { value, version, expires_at }: Record<'_>) -> Self {
         Self { value: value.to_vec(), version, expires_at }
@@ -180,6 +193,8 @@ pub struct Shard {
     count: u16,
     /// The shard's store, with its state as a replica.
     replicated: Replicated<Source>,
+    /// Shared with the store, which tells them of its changes.
+    views: Option<Rc<RefCell<Views>>>,
     clock: HybridClock,
     now: WallTime,
     value_bytes_max: usize,
@@ -287,6 +302,7 @@ impl Shard {
             hold: None,
             overlay: None,
             tag: None,
+            views: None,
             reads_now: false,
             brought_in: Vec::new(),
             replicated: Replicated::new(storage, durability),
@@ -539,7 +555,10 @@ impl Shard {
     /// Counters and sizes of the store.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.replicated.store().stats()
+        let mut stats = self.replicated.store().stats();
+        stats.shared_read_count =
+            self.views().map_or(0, |it| it.sampled_count) * u64::from(SAMPLED_ONE_IN);
+        stats
     }
 
     /// Counters and sizes of the store's log; `None` for a store without one.
@@ -558,6 +577,7 @@ impl Shard {
         if !self.replicated.store_mut().rekey(token_key) {
             return false;
         }
+        self.withdraw_all();
         self.token_key = token_key.clone();
         true
     }

@@ -66,7 +66,7 @@ impl Shard {
     /// [`Replicable::forget`](gridkv_storage::Replicable::forget).
     pub(crate) fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let last = last.min(self.range().last());
-        self.replicated.store_mut().forget(first, last, budget)
+        self.replicated.forget(first, last, budget)
     }
 
     /// Forgets deletions: see [`Replicable::forget_dead`](gridkv_storage::Replicable::forget_dead).

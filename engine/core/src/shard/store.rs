@@ -11,46 +11,14 @@ use gridkv_storage::{
     ReadError, Record, Step, Ticket,
 };
 
+use super::lacks::Lacks;
 use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::Effort;
 use crate::error::Error;
 use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 
-/// Keys that a call may lack at the same time. It asks for further ones when it is run again.
-const LACKED_COUNT_MAX: usize = 16 << 10;
-
 /// The most that the values may have together which a transaction asks the disk for at a time.
 const LACKED_BYTES_MAX: usize = 256 << 20;
-
-/// What a call needs before it can be run.
-#[derive(Debug, Default)]
-pub(crate) struct Lacks {
-    /// Keys whose records must be in memory, perhaps with duplicates.
-    records: Vec<(Token, Vec<u8>)>,
-    /// Operations that the store waits for already.
-    tickets: Vec<Ticket>,
-}
-
-impl Lacks {
-    const fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.tickets.is_empty()
-    }
-
-    /// Notes that a call needs the record of `key`. Returns the error of the call.
-    #[cold]
-    fn record(&mut self, key: Key<'_>) -> Error {
-        if self.records.len() < LACKED_COUNT_MAX {
-            self.records.push((key.token, key.bytes.to_vec()));
-        }
-        Error::Busy
-    }
-
-    /// Notes that a call waits for a ticket. Returns the error of the call.
-    fn ticket(&mut self, ticket: Ticket) -> Error {
-        self.tickets.push(ticket);
-        Error::Busy
-    }
-}
 
 /// The operations of commands. Keys come with their tokens, which were needed to find the shard.
 #[doc(hidden)] // For drivers: no part of the embedded API.
@@ -70,7 +38,7 @@ impl Shard {
                 Ok(Some(record))
             }
             Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key)),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
         }
     }
 
@@ -89,7 +57,7 @@ impl Shard {
                 Ok(Some(record))
             }
             Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key)),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
         }
     }
 
@@ -104,7 +72,7 @@ impl Shard {
         }
         let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
         let is_there = is_there(found);
-        is_there.map_err(|OnDisk| self.lacks.record(key))
+        is_there.map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
     }
 
     /// Whether the key has a value, which may stay on disk. Does not count as a use.
@@ -118,7 +86,7 @@ impl Shard {
             self.ask_disk(key)?;
         }
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
-        is_there(found).map_err(|OnDisk| self.lacks.record(key))
+        is_there(found).map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
     }
 
     /// Writes a value. Returns whether it replaced one. The caller checks for an expiry that has
@@ -195,7 +163,7 @@ impl Shard {
         match self.replicated.store_mut().accepted(key.token, key.bytes) {
             Accepted::Value(record) => Ok(Some(record.version)),
             Accepted::OnDisk(version) => Ok(Some(version)),
-            Accepted::Unknown => Err(self.lacks.record(key)),
+            Accepted::Unknown => Err(self.lacks.record(key.token, key.bytes)),
             Accepted::Nothing | Accepted::Deleted(_) | Accepted::Ended(..) => Ok(None),
         }
     }
@@ -290,6 +258,9 @@ impl Shard {
         if self.has_log {
             self.ask_disk(key)?;
         }
+        if let Some(index) = self.views().as_ref().and_then(|views| views.read_index.as_ref()) {
+            index.prefetch(key.token);
+        }
         let version = self.clock.tick(self.now);
         let mutation = Mutation { key: key.bytes, value, version, expires_at };
         match self.replicated.apply(key.token, &mutation, self.now) {
@@ -354,6 +325,7 @@ impl Shard {
 
     /// Removes values that had expired by `until`.
     pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
+        self.sweep_views();
         self.replicated.store_mut().collect_expired(budget, until)
     }
 
@@ -380,7 +352,7 @@ impl Shard {
     ) -> Result<Option<Option<Vec<u8>>>, Error> {
         self.hold_for_all();
         match self.replicated.store_mut().walk_range(range, budget, self.now, visit) {
-            None => Ok(None),
+            None => Ok(self.walk_view(range, budget, visit)),
             Some(Step::Done(next)) => Ok(Some(next)),
             Some(Step::Loading(ticket)) => Err(self.lacks.ticket(ticket)),
         }
@@ -428,6 +400,7 @@ impl Shard {
     }
 
     pub fn reset_stats(&mut self) {
+        self.views().iter_mut().for_each(|views| views.sampled_count = 0);
         self.replicated.store_mut().reset_stats();
     }
 
@@ -659,6 +632,7 @@ impl Shard {
 
     /// Changes when a write counts as done.
     pub fn set_durability(&mut self, durability: Durability) {
+        self.withdraw_all();
         self.durability = durability;
         self.write_durability = durability;
         self.replicated.set_durability(durability);

@@ -11,8 +11,8 @@ use gridkv_cluster::{Timestamp, WallTime};
 use super::DEPTH_MAX;
 use super::entry::{Entry, Extra, Ident, Indexed, Place, ROOT_BITS, Sort};
 use super::gather::Merged;
+use crate::processor::prefetch_line;
 use crate::table::heap::allocation_bytes;
-use crate::table::processor::prefetch_line;
 
 /// Number of entries at which a part splits.
 pub(super) const ENTRY_COUNT_MAX: usize = 256;

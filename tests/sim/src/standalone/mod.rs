@@ -91,6 +91,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
         "declined reads",
         "aborts by WATCH",
         "evictions",
+        "shared reads",
     ];
     let errors = ["errors: DISKFULL", "errors: MISCONF", "errors: UNKNOWN"];
     let checks = [

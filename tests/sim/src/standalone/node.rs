@@ -21,6 +21,7 @@ use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tomb
 
 use super::history::History;
 use crate::report::Report;
+use crate::shared_reads::SharedReads;
 use crate::store;
 use crate::stream::stream;
 
@@ -92,6 +93,8 @@ pub(super) struct Node {
     pub(super) options: NodeOptions,
     /// `None` for one that has stopped.
     pub(super) cores: Vec<Option<Core>>,
+    /// By core; they outlive one that has stopped.
+    pub(super) shared_reads: Vec<SharedReads>,
     pub(super) disks: Vec<SimulatedDisk>,
     /// By receiver and sender.
     pub(super) letters: Vec<Vec<VecDeque<Letter>>>,
@@ -115,6 +118,7 @@ impl Node {
         let mut node = Self {
             options,
             cores: Vec::new(),
+            shared_reads: Vec::new(),
             disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
             letters: Vec::new(),
             sockets: Vec::new(),
@@ -156,6 +160,7 @@ impl Node {
             }))
         };
         self.cores = (0..layout.core_count).map(core).collect();
+        self.shared_reads = self.cores.iter_mut().flatten().map(SharedReads::open).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.letters = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;
@@ -266,6 +271,7 @@ impl Node {
         if self.options.has_expiry && self.rng.u8(..16) == 0 {
             self.core(id).collect_expired(now, 16);
         }
+        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core has its turn"));
         self.core(id).turn(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {

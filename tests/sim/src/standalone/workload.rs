@@ -81,6 +81,7 @@ pub(super) async fn client(client: Connection) {
     let options = client.node().options;
     for _ in 0..OPERATION_COUNT {
         let keys = &group(client.draw(options.group_count));
+        client.read_shared(keys);
         match client.draw(100) {
             0..25 => client.append(keys).await,
             25..45 => client.one_by_one(keys).await,
@@ -266,6 +267,31 @@ impl Connection {
             _ => Some(self.exec(&each(keys, |key| format!("GET {key}")), Vec::new()).await),
         };
         reply.and_then(|reply| self.end_read(number, &reply));
+    }
+
+    /// Reads as a thread beside the cores does, as far as the keys are published.
+    fn read_shared(&self, keys: &[String]) {
+        let node = &mut *self.node();
+        let (mut found, mut lists) = (Vec::new(), Vec::new());
+        for key in keys {
+            let token = token_of(key.as_bytes());
+            let core = node.options.layout.core_of(token);
+            node.shared_reads[core].watch(token, key.as_bytes());
+            let Some(hit) = node.shared_reads[core].find(token, key.as_bytes()) else { continue };
+            assert!(node.cores[core].is_some(), "a thread reads from a core that has stopped");
+            // A flush is not one step for reads of single keys.
+            if hit.expires_at.is_none_or(|at| at > node.now.wall)
+                && (found.is_empty() || !node.options.has_flushes)
+            {
+                found.push(key.clone());
+                lists.push(list_of(&hit.value().flatten().unwrap_or_default()));
+            }
+        }
+        if !found.is_empty() {
+            node.report.count("shared reads");
+            let number = node.history.begin(self.id, &found, Action::Read(Vec::new()));
+            node.history.found(number, Action::Read(lists));
+        }
     }
 
     /// Moves one value between two keys, and counts them.

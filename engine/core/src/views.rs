@@ -1,0 +1,160 @@
+//! What a shard derives from its records: copies for other threads, the order of its keys, and news for a listener.
+//!
+//! Every change of a record passes `Views::on_event`, before anybody can see its effect.
+//!
+//! # Invariants
+//!
+//! - The read index has only records that a read on the core would return at once.
+//! - The sets of keys have all keys that they are for, and perhaps some that are gone: a flush names none. Their users
+//!   ask the store, and a sweep removes these in steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use gridkv_cluster::{Token, WallTime};
+use gridkv_storage::read_index::ReadIndex;
+use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
+
+/// One shared read in this many is reported to the core.
+pub const SAMPLED_ONE_IN: u8 = 64;
+/// Keys of each set that a step of the sweep checks.
+const SWEPT_COUNT: usize = 128;
+
+/// Gets the keys whose values have expired or were evicted.
+pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
+
+/// The views that a shard is to keep.
+#[derive(Default)]
+pub struct ViewOptions {
+    /// For reads from other threads.
+    pub read_index: Option<ReadIndex>,
+    /// Whether to keep the order of keys, for a store that does not.
+    pub is_ordered: bool,
+    /// It runs within a call of the store, and must not panic.
+    pub listener: Option<RemovalListener>,
+}
+
+#[derive(Default)]
+pub(crate) struct Views {
+    pub(crate) read_index: Option<ReadIndex>,
+    pub(crate) sampled_count: u64,
+    pub(crate) order: Option<BTreeSet<Box<[u8]>>>,
+    /// The keys with an expiry, for the listener of a store that reports only tokens.
+    pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
+    pub(crate) listener: Option<RemovalListener>,
+    /// Where the sweeps go on.
+    swept_key: Vec<u8>,
+    swept_token: Option<Token>,
+}
+
+impl Views {
+    pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
+        match event {
+            StoreEvent::Applied(token, mutation) => {
+                self.withdraw(token);
+                match mutation.value {
+                    Some(_) => self.insert(token, mutation.key, mutation.expires_at),
+                    None => self.remove(token, mutation.key),
+                }
+            }
+            StoreEvent::Removed { token, key, cause } => {
+                self.withdraw(token);
+                let kept = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
+                let Some(key) = key.or(kept.as_deref()) else { return };
+                self.remove(token, key);
+                self.listener.iter().for_each(|listener| listener(key, cause));
+            }
+            StoreEvent::Cleared => self.withdraw_all(),
+        }
+    }
+
+    pub(crate) fn withdraw(&mut self, token: Token) {
+        self.read_index.iter_mut().for_each(|index| index.withdraw(token));
+    }
+
+    pub(crate) fn withdraw_all(&mut self) {
+        self.read_index.iter_mut().for_each(ReadIndex::withdraw_all);
+    }
+
+    pub(crate) const fn has_keys(&self) -> bool {
+        self.order.is_some() || self.expiring.is_some()
+    }
+
+    #[inline]
+    pub(crate) fn insert(&mut self, token: Token, key: &[u8], expires_at: Option<WallTime>) {
+        if let Some(order) = self.order.as_mut().filter(|order| !order.contains(key)) {
+            order.insert(key.into());
+        }
+        match (&mut self.expiring, expires_at) {
+            (Some(keys), Some(_)) => drop(keys.insert(token, key.into())),
+            (Some(keys), None) => drop(keys.remove(&token)),
+            (None, _) => {}
+        }
+    }
+
+    fn remove(&mut self, token: Token, key: &[u8]) {
+        if let Some(order) = &mut self.order {
+            order.remove(key);
+        }
+        if let Some(keys) = &mut self.expiring {
+            keys.remove(&token);
+        }
+    }
+
+    /// Visits up to `budget` keys of a range in order, and removes those for which `is_kept` is false. Returns the next.
+    pub(crate) fn walk(
+        &mut self,
+        range: &KeyRange,
+        budget: usize,
+        mut is_kept: impl FnMut(&[u8]) -> bool,
+    ) -> Option<Vec<u8>> {
+        let order = self.order.as_mut()?;
+        let from = (Bound::Included(&range.first[..]), Bound::Unbounded);
+        let mut keys = order.range::<[u8], _>(from).take_while(|key| range.contains(key));
+        let gone: Vec<_> =
+            keys.by_ref().take(budget.max(1)).filter(|key| !is_kept(key)).cloned().collect();
+        let next = keys.next().map(|key| key.to_vec());
+        for key in gone {
+            order.remove(&key);
+        }
+        next
+    }
+
+    /// Removes some keys that the store does not have, while more than a ninth of a set are such.
+    pub(crate) fn sweep(&mut self, stats: &Stats, is_stored: impl Fn(&[u8]) -> bool) {
+        let is_stale = |len: usize, count: u64| len as u64 > count + count / 8;
+        if self.order.as_ref().is_some_and(|order| is_stale(order.len(), stats.key_count)) {
+            let rest = KeyRange { first: std::mem::take(&mut self.swept_key), end: None };
+            self.swept_key = self.walk(&rest, SWEPT_COUNT, &is_stored).unwrap_or_default();
+        }
+        if let Some(keys) =
+            self.expiring.as_mut().filter(|it| is_stale(it.len(), stats.expiring_key_count))
+        {
+            let first = self.swept_token.unwrap_or(Token::MIN);
+            self.swept_token = keys.range(first..).nth(SWEPT_COUNT).map(|(token, _)| *token);
+            let last = self.swept_token.unwrap_or(Token::MAX);
+            keys.extract_if(first..=last, |_, key| !is_stored(key)).for_each(drop);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sweep_frees_flushed_keys_in_steps() {
+        let mut views = Views {
+            order: Some(BTreeSet::new()),
+            expiring: Some(BTreeMap::new()),
+            ..Views::default()
+        };
+        (0..1_000).for_each(|it| views.insert(Token(it), &it.to_be_bytes(), Some(WallTime::MAX)));
+        let mut sweep = || {
+            views.sweep(&Stats::default(), |key| key[6] == 1);
+            [views.order.as_ref().unwrap().len(), views.expiring.as_ref().unwrap().len()]
+        };
+        assert_eq!(sweep(), [872, 871]);
+        assert_eq!((0..8).map(|_| sweep()).min(), Some([256; 2]));
+    }
+}

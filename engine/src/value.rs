@@ -1,0 +1,81 @@
+//! Values in aligned memory that a thread uses again.
+
+use std::cell::Cell;
+use std::ops::Deref;
+
+use gridkv_storage::read_index::Hit;
+use rkyv::util::AlignedVec;
+
+/// A larger buffer is freed.
+const SPARE_BYTES_MAX: usize = 256 << 10;
+
+thread_local! {
+    static SPARE: Cell<Option<AlignedVec>> = const { Cell::new(None) };
+}
+
+/// A value that is aligned to 16 bytes: see [`Handle::get_ref`](crate::Handle::get_ref). It is a copy, so keeping it holds
+/// up no writer.
+pub struct ValueGuard {
+    buffer: AlignedVec,
+    len: usize,
+}
+
+impl ValueGuard {
+    #[inline]
+    fn with_len(len: usize) -> Self {
+        let mut buffer = SPARE.try_with(Cell::take).ok().flatten().unwrap_or_default();
+        let bytes = len.max(1).next_multiple_of(8);
+        if buffer.len() < bytes {
+            buffer.resize(bytes, 0);
+        }
+        Self { buffer, len }
+    }
+
+    /// As [`Hit::value`].
+    #[inline]
+    pub(crate) fn of_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
+        let Some(len) = hit.value_len() else { return Some(None) };
+        let mut guard = Self::with_len(len);
+        let words = &mut guard.buffer.as_chunks_mut().0[..len.div_ceil(8)];
+        hit.copy_value(words).then_some(Some(guard))
+    }
+}
+
+impl From<&[u8]> for ValueGuard {
+    fn from(value: &[u8]) -> Self {
+        let mut guard = Self::with_len(value.len());
+        guard.buffer[..value.len()].copy_from_slice(value);
+        guard
+    }
+}
+
+impl Deref for ValueGuard {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        &self.buffer[..self.len]
+    }
+}
+
+impl AsRef<[u8]> for ValueGuard {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl std::fmt::Debug for ValueGuard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.as_ref().fmt(f)
+    }
+}
+
+impl Drop for ValueGuard {
+    #[inline]
+    fn drop(&mut self) {
+        if self.buffer.capacity() <= SPARE_BYTES_MAX {
+            // It fails while the thread ends.
+            let _ = SPARE.try_with(|spare| spare.set(Some(std::mem::take(&mut self.buffer))));
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Checks the index with the interleavings of two threads, and all values that the memory model allows.
+
+#[allow(
+    clippy::duplicate_mod,
+    dead_code,
+    unreachable_pub,
+    reason = "the crate's own file, made of other parts"
+)]
+#[path = "ring.rs"]
+mod ring;
+
+mod sync {
+    pub(super) use ::loom::sync::Arc;
+    pub(super) use ::loom::sync::atomic::{AtomicU64, Ordering, fence};
+
+    pub(super) fn zeros(count: usize) -> Box<[AtomicU64]> {
+        (0..count).map(|_| AtomicU64::new(0)).collect()
+    }
+}
+
+use gridkv_cluster::{NodeId, Timestamp, Token, Version};
+
+use self::ring::{IndexReader, ReadIndex, Shape};
+use self::sync::{Arc, AtomicU64, Ordering};
+use crate::backend::Record;
+
+const TOKEN: Token = Token(7);
+
+fn publish(index: &mut ReadIndex, number: u64) {
+    let version = Version { timestamp: Timestamp(number), node: NodeId(0) };
+    index.publish(
+        TOKEN,
+        b"",
+        Some(Record { value: &number.to_le_bytes(), version, expires_at: None }),
+    );
+}
+
+fn read(reader: &IndexReader) -> Option<u64> {
+    let hit = reader.find(TOKEN, b"")?;
+    let number = hit.version.timestamp.0;
+    assert_eq!(hit.value()?, Some(number.to_le_bytes().to_vec()), "the entry is torn");
+    Some(number)
+}
+
+/// A ring of two entries has record 1. `write` runs beside a read, which must not find that record once it is answered.
+fn race(write: fn(&mut ReadIndex)) {
+    let mut builder = ::loom::model::Builder::new();
+    builder.preemption_bound = Some(2);
+    builder.check(move || {
+        let mut index =
+            ReadIndex::new(Shape { word_count: 8, bucket_count: 1, sample_count: 2 }, 0);
+        publish(&mut index, 1);
+        let (reader, answer) = (index.reader(), Arc::new(AtomicU64::new(0)));
+        let seen = Arc::clone(&answer);
+        let reading = ::loom::thread::spawn(move || {
+            let is_answered = seen.load(Ordering::Acquire) == 1;
+            assert!(read(&reader) != Some(1) || !is_answered, "the read is stale");
+        });
+        write(&mut index);
+        answer.store(1, Ordering::Release);
+        reading.join().unwrap();
+    });
+}
+
+#[test]
+fn published_entry_is_whole() {
+    race(|index| publish(index, 2));
+}
+
+#[test]
+fn overwritten_entry_is_noticed() {
+    race(|index| (2..=3).for_each(|number| publish(index, number)));
+}
+
+#[test]
+fn withdrawn_entry_is_not_found() {
+    race(|index| index.withdraw(TOKEN));
+    race(ReadIndex::withdraw_all);
+}

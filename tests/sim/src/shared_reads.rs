@@ -1,0 +1,72 @@
+//! Threads that read beside a core. What they find is what its store has.
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::replication::{Level, ReplicaState};
+use gridkv_cluster::{Token, WallTime};
+use gridkv_core::machine::Core;
+use gridkv_core::shard::Key;
+use gridkv_core::views::ViewOptions;
+use gridkv_storage::read_index::{Hit, IndexReader, read_index};
+use gridkv_storage::{Accepted, Lookup};
+
+/// The read indexes of one core.
+pub(crate) struct SharedReads {
+    readers: BTreeMap<u16, IndexReader>,
+    /// The keys that clients have used, which are checked in turn.
+    keys: Vec<(Token, Vec<u8>)>,
+    step_count: usize,
+}
+
+impl SharedReads {
+    pub(crate) fn open(core: &mut Core) -> Self {
+        let mut readers = BTreeMap::new();
+        for shard in core.shards.iter_mut() {
+            let index = read_index(0);
+            readers.insert(shard.index(), index.reader());
+            shard.open_views(ViewOptions { read_index: Some(index), ..ViewOptions::default() });
+        }
+        Self { readers, keys: Vec::new(), step_count: 0 }
+    }
+
+    /// Adds a key of this core.
+    pub(crate) fn watch(&mut self, token: Token, key: &[u8]) {
+        if self.keys.iter().all(|(known, _)| *known != token) {
+            self.keys.push((token, key.to_vec()));
+        }
+    }
+
+    pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<Hit<'_>> {
+        self.readers.values().find_map(|reader| reader.find(token, key))
+    }
+
+    /// Checks what a thread finds for the next key. If that is nothing, the core publishes the key, as after a read.
+    pub(crate) fn step(&mut self, core: &mut Core) {
+        self.step_count += 1;
+        let Some(index) = self.step_count.checked_rem(self.keys.len()) else { return };
+        let (token, ref key) = self.keys[index];
+        let Some(hit) = self.find(token, key) else {
+            return core.publish(Key { bytes: key, token }, Level::One);
+        };
+        if let Some(replication) = &core.replication {
+            let is_own =
+                replication.coordinator().view().and_then(|view| view.own_copy(token)).is_some();
+            let counts =
+                matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
+            assert!(is_own && counts, "a thread reads a copy that does not count");
+        }
+        let store = core.shards.of(token).store_mut();
+        let is_same = match hit.value().expect("nothing is written meanwhile") {
+            // A value that has expired may still be stored.
+            None => store.peek(token, key, WallTime::MAX) == Lookup::Absent,
+            Some(value) => match store.accepted(token, key) {
+                Accepted::Value(record) => {
+                    (record.value, record.version, record.expires_at)
+                        == (&value, hit.version, hit.expires_at)
+                }
+                other => other == Accepted::OnDisk(hit.version),
+            },
+        };
+        assert!(is_same, "a thread reads a record that its store does not have");
+    }
+}

@@ -1,0 +1,86 @@
+//! What a cache needs: one load for many callers, and news of values that go.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use futures_lite::future::{block_on, poll_once, zip};
+use gridkv::{Error, Eviction, Expiry, RemovalCause, SetOptions};
+use gridkv_tests::node::{Node, SHAPES, builder};
+
+#[test]
+fn one_caller_loads_while_others_wait() {
+    let node = Node::on_one_core();
+    let store = node.engine.handle();
+    // From here on the key is read at once, so one poll takes a caller to its load.
+    assert_eq!(store.blocking().get("key"), Ok(None));
+    let mut dropped = Box::pin(store.get_or_try_insert_with::<Error>(
+        "key",
+        Expiry::Never,
+        std::future::pending(),
+    ));
+    let call = |value: Result<&'static str, Error>| {
+        Box::pin(store.get_or_try_insert_with("key", Expiry::Never, async { value.map(Vec::from) }))
+    };
+    let mut failing = call(Err(Error::Overflow));
+    assert_eq!(block_on(poll_once(&mut dropped)), None);
+    assert_eq!(block_on(poll_once(&mut failing)), None);
+    drop(dropped);
+    assert_eq!(block_on(failing), Err(Error::Overflow));
+    let both = block_on(zip(call(Ok("loaded")), call(Err(Error::Overflow))));
+    assert_eq!(both, (Ok(b"loaded".to_vec()), Ok(b"loaded".to_vec())));
+    let store = store.blocking();
+    let overtaken = || store.set("other", "newer").map(|()| b"older".to_vec());
+    assert_eq!(
+        store.get_or_try_insert_with("other", Expiry::Never, overtaken),
+        Ok(b"newer".to_vec())
+    );
+    node.stop();
+}
+
+#[test]
+fn listener_hears_of_each_evicted_key() {
+    let (sender, removals) = channel();
+    let listener = move |key: &[u8], cause| {
+        sender.send(key.to_vec()).unwrap();
+        assert!(cause == RemovalCause::Evicted && !key.ends_with(b"00"), "on purpose");
+    };
+    let node =
+        Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Random).on_removal(listener));
+    let store = node.engine.handle().blocking();
+    let mut gone = BTreeSet::new();
+    for number in 0..3_000 {
+        store.set(number.to_string(), [7; 1_000]).unwrap();
+        gone.extend(removals.try_iter().inspect(|key| assert_eq!(store.get(key), Ok(None))));
+    }
+    assert_eq!(gone.len() as u64 + store.stats().unwrap().key_count, 3_000);
+    assert!(gone.len() > 1_000);
+    node.stop();
+}
+
+/// The index of `file` has no keys, and after a restart no record is in memory.
+#[test]
+fn listener_hears_of_expiries_also_after_restarts() {
+    for storage in ["memory", "file", "lsm"] {
+        let (directory, (sender, removals)) = (tempfile::tempdir().unwrap(), channel());
+        let open = || {
+            let sender = sender.clone();
+            let listener = move |key: &[u8], cause| sender.send((key.to_vec(), cause)).unwrap();
+            Node::open(
+                builder(SHAPES[0]).storage(storage).data(directory.path()).on_removal(listener),
+            )
+        };
+        let mut node = open();
+        let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(1)));
+        let batch =
+            node.engine.handle().batch().set_with("deleted", "", options.clone()).delete("deleted");
+        assert!(batch.set_with("session", "", options).run_blocking().iter().all(Result::is_ok));
+        if storage != "memory" {
+            node.stop();
+            node = open();
+        }
+        let heard = removals.recv_timeout(Duration::from_secs(60));
+        assert_eq!(heard, Ok((b"session".to_vec(), RemovalCause::Expired)), "{storage}");
+        node.stop();
+    }
+}

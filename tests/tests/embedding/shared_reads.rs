@@ -1,0 +1,178 @@
+//! Reads in the caller's thread. Crashes, locks and moves are in the simulator.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use futures_lite::future::{block_on, poll_once};
+use gridkv::{BatchResult, Error, Eviction, Expiry, Handle, SetOptions};
+use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::until;
+
+/// Runs `work` while the only core stands still.
+fn beside_held_core(store: &Handle, work: impl FnOnce()) {
+    let ((held, is_held), (release, released)) = (channel(), channel::<()>());
+    std::thread::scope(|scope| {
+        scope.spawn(|| store.blocking().run_on("", move |_| (held.send(()), released.recv())));
+        is_held.recv().expect("the core runs");
+        work();
+        drop(release);
+    });
+}
+
+fn at_once<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
+    block_on(poll_once(call)).map(|result| result.expect("the engine is open"))
+}
+
+#[test]
+fn reads_need_no_core() {
+    for storage in ["memory", "file", "lsm"] {
+        let directory = tempfile::tempdir().unwrap();
+        let node = Node::open(builder(SHAPES[0]).storage(storage).data(directory.path()));
+        let (store, blocking) = (node.engine.handle(), node.engine.handle().blocking());
+        blocking.set("key", "value").unwrap();
+        assert_eq!(blocking.get_many(["absent"]), Ok(vec![None]));
+        let record = blocking.run_on("", |shard| shard.get_versioned(b"key")).unwrap().unwrap();
+        beside_held_core(&store, || {
+            assert_eq!(
+                at_once(store.get_many(["key", "absent"])),
+                Some(vec![Some(b"value".to_vec()), None]),
+                "{storage}"
+            );
+            assert_eq!(at_once(store.get_versioned("key")), Some(record));
+            assert_eq!(at_once(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
+            assert_eq!(at_once(store.exists("absent")), Some(false));
+            assert_eq!(at_once(store.time_to_live("key")), Some(Some(None)));
+            assert_eq!(at_once(store.get("never read")), None);
+        });
+        assert_eq!(
+            store.batch().delete("key").get("key").run_blocking()[1],
+            Ok(BatchResult::Value(None))
+        );
+        node.stop();
+        assert_eq!(blocking.get("absent"), Err(Error::Closed));
+    }
+}
+
+#[test]
+fn reader_judges_the_expiry_itself() {
+    let node = Node::on_one_core();
+    let store = node.engine.handle();
+    let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_millis(100)));
+    store.blocking().set_with("key", "value", options).unwrap();
+    beside_held_core(&store, || {
+        until("it has expired", || at_once(store.exists("key")) != Some(true));
+    });
+    node.stop();
+}
+
+/// The table of rights has a request for each command; its keys are these.
+#[test]
+fn every_command_withdraws_what_it_changes() {
+    const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
+    let table = include_str!("../../tables/rights.txt").lines().filter(|it| it.contains("@write"));
+    let requests = table.filter_map(|line| Some(line.get(5..)?.split_once(" | ")?.0));
+    let node = Node::start(SHAPES[2]);
+    let (store, mut client, mut changed_count) =
+        (node.engine.handle().blocking(), node.connect(), 0);
+    for request in requests.chain(["EVAL redis.call([[set]],KEYS[1],2) 2 k k1"]) {
+        for (has_values, is_multi) in [(true, false), (false, false), (true, true)] {
+            store.clear().unwrap();
+            KEYS.iter().filter(|_| has_values).for_each(|key| store.set(key, "1").unwrap());
+            let before = KEYS.map(|key| store.get_versioned(key));
+            let lines = if is_multi { &["MULTI", request, "EXEC"][..] } else { &[request] };
+            lines.iter().for_each(|line| drop(client.ask(line)));
+            let stored =
+                KEYS.map(|key| store.run_on(key, |shard| shard.get_versioned(key.as_bytes()))?);
+            assert_eq!(KEYS.map(|key| store.get_versioned(key)), stored, "{request}");
+            changed_count += usize::from(stored != before);
+        }
+    }
+    assert!(changed_count > 80, "{changed_count}");
+    node.stop();
+}
+
+#[test]
+fn samples_keep_hot_keys_from_eviction() {
+    let node = Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Lfu));
+    let store = node.engine.handle().blocking();
+    store.set("hot", "value").unwrap();
+    for round in 0..200 {
+        assert!((0..1_000).all(|_| store.exists("hot") == Ok(true)), "{round}");
+        let fill = (0..100).fold(node.engine.handle().batch(), |batch, it| {
+            batch.set(format!("{round}:{it}"), [7; 1_000])
+        });
+        assert!(fill.run_blocking().iter().all(Result::is_ok));
+    }
+    let stats = store.stats().unwrap();
+    assert!(
+        stats.evicted_count > 15_000 && (150_000..250_000).contains(&stats.shared_read_count),
+        "{stats:?}"
+    );
+    node.stop();
+}
+
+/// The states of a key count up; the odd ones have a value.
+#[derive(Default)]
+struct Register {
+    /// The latest state whose write has begun.
+    begun: AtomicU64,
+    /// The latest state that was acknowledged or read.
+    seen: AtomicU64,
+}
+
+fn value_of(state: u64) -> Vec<u8> {
+    state.to_le_bytes().repeat(1 + (state % 37) as usize)
+}
+
+/// With one writer a key is linearizable if each read returns a state between the latest one that was seen before it,
+/// and the latest one that was begun (Lamport, "On interprocess communication", 1986). `SHARED_READS` sets their number.
+#[test]
+fn reads_are_linearizable_beside_writes_and_flushes() {
+    let read_count = std::env::var("SHARED_READS").map_or(600_000, |it| it.parse().unwrap());
+    let node = Node::open(builder(SHAPES[1]).shared_reads(16 << 10));
+    let store = node.engine.handle().blocking();
+    let registers: [Register; 16] = Default::default();
+    let read = |key: u8| {
+        let Register { begun, seen } = &registers[usize::from(key)];
+        let least = seen.load(Ordering::SeqCst);
+        let state = store.get([key]).unwrap().map_or_else(
+            || least.next_multiple_of(2),
+            |value| {
+                let state = u64::from_le_bytes(value[..8].try_into().unwrap());
+                assert_eq!(value, value_of(state));
+                state
+            },
+        );
+        assert!((least..=begun.load(Ordering::SeqCst)).contains(&state), "{state} after {least}");
+        seen.fetch_max(state, Ordering::SeqCst);
+    };
+    std::thread::scope(|scope| {
+        let readers = [(); 3]
+            .map(|()| scope.spawn(|| (0..read_count / 3).for_each(|_| read(fastrand::u8(..16)))));
+        while !readers.iter().all(|reader| reader.is_finished()) {
+            let (key, kind) = (fastrand::u8(..16), fastrand::u8(..64));
+            let written =
+                if kind == 0 { &registers[..] } else { &registers[usize::from(key)..][..1] };
+            let mut state = 0;
+            for Register { begun, .. } in written {
+                state =
+                    (begun.load(Ordering::SeqCst) + 1).next_multiple_of(2) + u64::from(kind > 8);
+                begun.store(state, Ordering::SeqCst);
+            }
+            match kind {
+                0 => store.clear().unwrap(),
+                1..=8 => drop(store.take([key]).unwrap()),
+                9..30 => {
+                    store.transaction([key], move |it| it.set(&[key], &value_of(state))).unwrap();
+                }
+                _ => store.set([key], value_of(state)).unwrap(),
+            }
+            written
+                .iter()
+                .for_each(|it| it.seen.store(it.begun.load(Ordering::SeqCst), Ordering::SeqCst));
+        }
+    });
+    assert!(store.stats().unwrap().shared_read_count > read_count / 10);
+    node.stop();
+}
