@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use fjall::{Database, KeyspaceCreateOptions};
-use gridkv::{Engine, Error, Idle, glommio};
+use gridkv::{Engine, Error, Idle};
 use redb::backends::InMemoryBackend;
 use redb::{ReadableDatabase as _, TableDefinition};
 
@@ -151,7 +151,7 @@ fn call_engine(
                 local.set(key, VALUE).await?;
                 writes.push(nanos(started));
                 if index % YIELD_EVERY == 0 {
-                    glommio::executor().yield_if_needed().await;
+                    local.yield_now().await;
                 }
             }
             Ok::<_, Error>((reads, writes))

@@ -14,9 +14,8 @@ use std::sync::mpsc::channel;
 use std::time::Instant;
 
 use futures_lite::{AsyncBufReadExt as _, AsyncWriteExt as _, FutureExt as _};
-use gridkv::glommio::net::{TcpListener, TcpStream as Socket};
-use gridkv::glommio::spawn_local;
 use gridkv::{Engine, Local};
+use smol::net::{TcpListener, TcpStream as Socket};
 
 const COUNT: usize = 10_000;
 
@@ -25,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let serve = move |local: Local| {
         let sender = sender.clone();
         async move {
-            let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
             sender.send(listener.local_addr()).expect("somebody waits for it");
             loop {
                 let stopping = async {
@@ -33,9 +32,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                     None
                 };
                 let accepted = async { listener.accept().await.ok() };
-                let Some(socket) = accepted.or(stopping).await else { return };
+                let Some((socket, _)) = accepted.or(stopping).await else { return };
                 // The task ends when its client disconnects.
-                spawn_local(answer(local.clone(), socket)).detach();
+                local.spawn(answer(local.clone(), socket));
             }
         }
     };

@@ -256,7 +256,7 @@ impl Builder {
     ///
     /// # Panics
     ///
-    /// When the thread already has an executor of [`glommio`], as with a second `LocalCore`.
+    /// When the thread runs an executor of `glommio`.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
         let (threads, hosted) = Threads::start(self.config, self.extensions, true)?;

@@ -50,6 +50,22 @@ pub enum Idle {
     Poll,
 }
 
+/// How the cores reach sockets and disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RuntimeKind {
+    /// One system call a turn. It needs Linux 6.1, some locked memory, and a seccomp profile that allows it.
+    IoUring,
+    /// `epoll`, and threads for the disk.
+    Portable,
+}
+
+const RUNTIMES: [(&str, Option<RuntimeKind>); 3] = [
+    ("auto", None),
+    ("io_uring", Some(RuntimeKind::IoUring)),
+    ("portable", Some(RuntimeKind::Portable)),
+];
+
 /// The processors that the cores run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -119,6 +135,8 @@ pub struct Config {
     pub has_ordered_index: bool,
     /// Whether each core stays on one processor.
     pub is_pinned: bool,
+    /// How the cores reach sockets and disks; `None` for io_uring where it is allowed.
+    pub runtime: Option<RuntimeKind>,
     /// What a core does while it has no work.
     pub idle: Idle,
     /// Largest number of clients at a time.
@@ -200,6 +218,7 @@ impl Default for Config {
             shared_reads: None,
             has_ordered_index: false,
             is_pinned: true,
+            runtime: None,
             idle: Idle::Auto,
             max_clients: 0,
             client_timeout: Duration::ZERO,
@@ -364,6 +383,7 @@ impl Config {
             "shared_reads" => self.shared_reads = or_word(text, "off", buffer)?,
             "ordered_index" => self.has_ordered_index = flag(text)?,
             "pinned" => self.is_pinned = flag(text)?,
+            "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
             "idle" => self.idle = idle(text)?,
             name => return self.set_of_clients(name, text),
         }
@@ -543,6 +563,7 @@ impl Config {
             }
             "ordered_index" => self.has_ordered_index.to_string(),
             "pinned" => self.is_pinned.to_string(),
+            "runtime" => RUNTIMES.iter().find(|it| it.1 == self.runtime)?.0.to_owned(),
             "idle" => match self.idle {
                 Idle::Auto => "auto".to_owned(),
                 Idle::Park => "park".to_owned(),
@@ -550,11 +571,6 @@ impl Config {
                 Idle::Poll => "poll".to_owned(),
             },
             "debug_commands" => self.debug_commands.to_string(),
-            "log" => self.log.clone(),
-            "log_format" => match self.log_format {
-                LogFormat::Human => "human".to_owned(),
-                LogFormat::Json => "json".to_owned(),
-            },
             name => {
                 let text = self.text_of_clients(name).or_else(|| self.text_of_noted(name));
                 let text = text.or_else(|| self.tls.text(name));
@@ -570,6 +586,11 @@ impl Config {
         let limit = |limit: Option<Duration>| limit.map_or_else(|| "off".to_owned(), time);
         Some(match name {
             "slowlog_threshold" => limit(self.slowlog_threshold),
+            "log" => self.log.clone(),
+            "log_format" => match self.log_format {
+                LogFormat::Human => "human".to_owned(),
+                LogFormat::Json => "json".to_owned(),
+            },
             "slowlog_len" => self.slowlog_len.to_string(),
             "snapshot_every" => limit(self.snapshot_every),
             "snapshot_keep" => self.snapshot_keep.to_string(),

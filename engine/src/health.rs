@@ -16,7 +16,7 @@ use crate::cluster::redis_view::Copies;
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
 use crate::handle::Handle;
 use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
-use crate::runtime::tasks::pause;
+use crate::runtime::executor::pause;
 use crate::runtime::{CoreState, Runtime};
 use crate::server::commands::latency::taken;
 

@@ -95,8 +95,6 @@ use std::sync::atomic::Ordering;
 use crate::admin::Admin;
 use crate::node::start::Threads;
 
-/// The executor of the cores, in the version that they use, for tasks that run there ([`Local`]).
-pub use glommio;
 pub use gridkv_cluster::replication::Level as Consistency;
 pub use gridkv_cluster::replication::Why;
 pub use gridkv_cluster::topology::Refusal;
@@ -120,7 +118,7 @@ pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorErro
 pub use crate::cluster::identity_files;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
-    ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, TlsConfig,
+    ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
@@ -193,6 +191,13 @@ impl Engine {
     #[must_use]
     pub fn core_count(&self) -> usize {
         self.threads.node.layout.core_count
+    }
+
+    /// How the cores reach sockets and disks: [`RuntimeKind::Portable`] if any of them does without io_uring.
+    #[must_use]
+    pub fn runtime(&self) -> RuntimeKind {
+        let is_portable = self.threads.node.is_portable.load(Ordering::Relaxed);
+        if is_portable { RuntimeKind::Portable } else { RuntimeKind::IoUring }
     }
 
     /// The processor of each core. Without [`pinned`](Builder::pinned), the processors that were free for them.

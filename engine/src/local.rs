@@ -3,18 +3,22 @@
 //! While tasks run, the loop of the core stands still, and lends them its shards: see
 //! [`Tasks`](crate::runtime::tasks::Tasks). Their writes go to disk in the loop's next turn.
 
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_lite::FutureExt as _;
 use gridkv_cluster::{Token, Version};
-use gridkv_core::error::Error;
+use gridkv_core::error::{Error, Outcome};
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
 use gridkv_core::wait::{Done, DurablePoint};
 
 use crate::closure;
 use crate::handle::Handle;
+use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
 
 /// The task that the embedding service runs on each core.
@@ -28,8 +32,9 @@ pub(crate) type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>>
 ///
 /// While tasks wait for each other, for timers or for sockets, the core serves clients and other cores. While a
 /// task runs the core serves nothing else: a task that takes longer than some hundred microseconds must yield in
-/// between (`glommio::executor().yield_if_needed().await`). The crate `glommio` is re-exported as
-/// [`crate::glommio`]: its timers, files, sockets and channels work here.
+/// between ([`Local::yield_now`]). Sockets and channels that work under any executor work here, such as those of `smol`.
+/// With the feature `glommio` a core that gets io_uring and locked memory is an executor of `glommio-ng` 0.12, whose
+/// files and sockets a service may then use, too.
 #[derive(Clone)]
 pub struct Local {
     handle: Handle,
@@ -70,6 +75,35 @@ impl Local {
     #[must_use]
     pub fn stopping(&self) -> Stopping {
         self.shard_access.stopping()
+    }
+
+    /// Starts another task on this core: see [`Handle::spawn_on`].
+    ///
+    /// # Panics
+    ///
+    /// On the thread of a [`LocalCore`](crate::LocalCore), outside of its tasks and of its `block_on`.
+    pub fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
+        let (sender, answer) = oneshot::async_channel();
+        self.shard_access.spawn(report(task, sender));
+        JoinHandle { answer }
+    }
+
+    /// Waits for this long, while the core does other work.
+    ///
+    /// # Panics
+    ///
+    /// As [`Local::spawn`].
+    pub async fn sleep(&self, time: Duration) {
+        executor::pause(time).await;
+    }
+
+    /// Lets the core serve others.
+    ///
+    /// # Panics
+    ///
+    /// As [`Local::spawn`].
+    pub async fn yield_now(&self) {
+        executor::yield_now().await;
     }
 
     /// Runs `work` at once with the shard of `key`: any number of operations, in one step. It returns before the
@@ -345,6 +379,16 @@ impl Local {
     async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
         self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await
     }
+}
+
+/// Runs a task, and sends its result or its panic to a [`JoinHandle`].
+pub(crate) async fn report<T>(
+    task: impl Future<Output = T>,
+    sender: oneshot::Sender<Result<T, Error>>,
+) {
+    let result = AssertUnwindSafe(task).catch_unwind().await;
+    // The receiver may have been dropped.
+    let _ = sender.send(result.map_err(|panic| closure::panicked(&*panic, Outcome::Unknown)));
 }
 
 /// The result of a task on a core ([`Handle::spawn_on`]), as a future. The task goes on if this is

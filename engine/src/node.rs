@@ -85,6 +85,8 @@ pub(crate) struct Node {
     pub(crate) closed: AtomicBool,
     /// The cores leave their loops once this is set.
     pub(crate) quit: AtomicBool,
+    /// Whether some core does without io_uring.
+    pub(crate) is_portable: AtomicBool,
     /// Clients are sent to other nodes, because this one is about to stop.
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_requested: AtomicBool,

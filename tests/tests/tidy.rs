@@ -24,15 +24,6 @@ const LONG_FILES: [&str; 0] = [];
 const FUNCTION_LINES_MAX: usize = 70;
 const LONG_FUNCTIONS: [&str; 0] = [];
 
-/// The only parts of the engine that name the executor: the cores' module, its start, the one command that
-/// waits for a time, and the re-export for tasks of the service.
-const EXECUTOR_PLACES: [&str; 4] = [
-    "engine/src/runtime/",
-    "engine/src/node/start.rs",
-    "engine/src/server/commands/node.rs",
-    "engine/src/lib.rs",
-];
-
 /// Files of `engine` that listen, serve the admin port, or belong to the command line.
 const SOCKET_PLACES: [&str; 5] = [
     "engine/src/admin",
@@ -42,16 +33,14 @@ const SOCKET_PLACES: [&str; 5] = [
     "engine/src/tls.rs",
 ];
 
-/// Files of `engine` that keep configuration, users, identity, membership or the files of sockets, read the machine's figures, or
-/// have a descriptor that is no file.
-const FILE_PLACES: [&str; 13] = [
+/// Files of `engine` that keep configuration, users, identity, membership or the files of sockets, or read the machine's figures.
+const FILE_PLACES: [&str; 12] = [
     "engine/src/cli/",
     "engine/src/cluster/identity_files.rs",
     "engine/src/cluster/state_writer.rs",
     "engine/src/cluster/shut_out.rs",
     "engine/src/cluster/start.rs",
     "engine/src/config/rewrite.rs",
-    "engine/src/runtime/pump.rs",
     "engine/src/cpus.rs",
     "engine/src/listen.rs",
     "engine/src/main.rs",
@@ -265,9 +254,8 @@ fn unsafe_code_needs_a_reason_per_room() {
 fn only_the_cores_room_names_the_executor() {
     let mut found = Vec::new();
     for (name, text) in sources() {
-        let is_allowed = EXECUTOR_PLACES.iter().any(|place| name.starts_with(place));
+        let is_allowed = name.starts_with("engine/src/runtime/executor/");
         let names = code_lines(&text).any(|(_, line)| line.contains(concat!("glom", "mio")));
-        // The re-export for tasks of the service is allowed.
         if names && !is_allowed && name.contains("/src/") {
             found.push(name);
         }

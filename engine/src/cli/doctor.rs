@@ -6,13 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use gridkv::storage::disk::{Probed, probe};
-use gridkv::{Config, Engine};
+use gridkv::{Config, Engine, RuntimeKind};
 use rustix::process::{Resource, getrlimit};
 
 use super::{human, say};
 
-/// The oldest kernel that a node runs on.
-const KERNEL_MIN: (u32, u32) = (6, 1);
 /// Longest time for a durable write that is reported as fine, in microseconds.
 const SYNC_MICROS_MAX: u128 = 5_000;
 /// Least free space that is reported as fine, in bytes.
@@ -56,7 +54,7 @@ impl Report {
 
 pub(crate) fn run(config: &Config) -> ExitCode {
     let mut report = Report { worst: Finding::Fine };
-    check_kernel(&mut report);
+    check_kernel(&mut report, config);
     check_limits(&mut report, config);
     check_memory(&mut report, config);
     if config.storage != "memory" {
@@ -83,20 +81,28 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     if report.worst == Finding::Wrong { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-fn check_kernel(report: &mut Report) {
+fn check_kernel(report: &mut Report, config: &Config) {
     let name = rustix::system::uname();
-    let release = name.release().to_string_lossy();
-    let mut numbers = release.split(['.', '-']).map(|part| part.parse::<u32>().unwrap_or(0));
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    let remedy = "Linux 6.1 or later is needed";
-    report.judge(version >= KERNEL_MIN, Finding::Wrong, format!("Linux {release}"), remedy);
-    // Its error says what the kernel refuses.
-    match Engine::builder().cores(1).storage("memory").open() {
-        Ok(engine) => {
-            let ended = engine.shutdown();
-            report.judge(ended.is_ok(), Finding::Wrong, "io_uring works", "a core did not end");
+    report.add(Finding::Fine, format!("Linux {}", name.release().to_string_lossy()), "");
+    let start = |runtime| -> Result<(), Box<dyn std::error::Error>> {
+        Ok(Engine::builder().storage("memory").set("runtime", runtime)?.open()?.shutdown()?)
+    };
+    let gain = "io_uring would save two system calls a request, and a change of threads for each write to disk";
+    match (start("io_uring"), config.runtime) {
+        (Ok(()), Some(RuntimeKind::Portable)) => {
+            report.add(Finding::Doubtful, "runtime = portable, though io_uring works", gain);
         }
-        Err(error) => report.add(Finding::Wrong, "no core starts", &error.to_string()),
+        (Ok(()), _) => report.add(Finding::Fine, "io_uring works", ""),
+        (Err(refusal), runtime)
+            if runtime != Some(RuntimeKind::IoUring) && start("portable").is_ok() =>
+        {
+            report.add(
+                Finding::Doubtful,
+                "the node runs on epoll and threads",
+                &format!("{gain}. {refusal}"),
+            );
+        }
+        (Err(error), _) => report.add(Finding::Wrong, "no core starts", &error.to_string()),
     }
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     report.add(Finding::Fine, format!("processors for this process: {cpus}"), "");

@@ -26,8 +26,8 @@ use super::link::Target;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;
+use crate::runtime::executor::Urgency;
 use crate::runtime::mailbox::Message;
-use crate::runtime::tasks::Urgency;
 use crate::walk::{ordered, step_own};
 
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -40,8 +40,9 @@ use super::story::news;
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;
+use crate::runtime::executor::Urgency;
 use crate::runtime::mailbox::Message;
-use crate::runtime::tasks::{Tasks, Urgency};
+use crate::runtime::tasks::Tasks;
 
 /// Tokens of the control core's descriptors in the ring.
 pub(super) const LISTENER: u32 = 1;

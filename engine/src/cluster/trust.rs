@@ -26,7 +26,7 @@ use crate::error::{OpenError, wrong};
 use crate::handle::Handle;
 use crate::node::Node;
 use crate::runtime::Runtime;
-use crate::runtime::tasks::Urgency;
+use crate::runtime::executor::Urgency;
 
 /// Introduces the path of a file with the secret.
 const FILE_PREFIX: &str = "file:";

@@ -43,7 +43,7 @@ impl OptionInfo {
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
-            "cores" | "cpus" | "shards" | "pinned" | "idle" => "Processors",
+            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "Processors",
             "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval"
             | "snapshot_every" | "snapshot_keep" => "Storage",
             "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
@@ -159,6 +159,12 @@ pub const OPTIONS: &[OptionInfo] = &[
         "whether keys are also kept sorted in memory, for ranges and prefixes of the embedded API (lsm needs none)",
     ),
     option("pinned", "true|false", "true", "whether each core keeps to one processor"),
+    option(
+        "runtime",
+        "auto|io_uring|portable",
+        "auto",
+        "how sockets and disks are used (portable: epoll and threads; auto: that, where io_uring is refused)",
+    ),
     option(
         "idle",
         "auto|park|spin:TIME|poll",

@@ -1,16 +1,13 @@
 //! The service's own work on the cores: closures and tasks that run where the data is.
 
-use std::panic::AssertUnwindSafe;
-
-use futures_lite::FutureExt;
-use gridkv_core::error::{Error, Outcome};
+use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Copies, JobHeader, repeatable_about};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
 use super::Handle;
 use crate::closure;
-use crate::local::{JoinHandle, Local};
+use crate::local::{JoinHandle, Local, report};
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
 
@@ -182,13 +179,7 @@ impl Handle {
         let handle = Self { outlasts_closing: true, ..self.clone() };
         let start = move |runtime: &mut Runtime| {
             let local = Local::new(handle, runtime.state.shard_access());
-            let run = async move {
-                let result = AssertUnwindSafe(async { task(local).await }).catch_unwind().await;
-                // The receiver may have been dropped.
-                let _ = sender
-                    .send(result.map_err(|panic| closure::panicked(&*panic, Outcome::Unknown)));
-            };
-            runtime.state.tasks.spawn_service(run);
+            runtime.state.tasks.spawn_service(report(async { task(local).await }, sender));
         };
         self.post(core, Message::Call(Box::new(start))).await?;
         Ok(JoinHandle { answer })

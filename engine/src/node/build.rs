@@ -19,8 +19,8 @@ use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
 use super::{Node, RING};
-use crate::closure;
 use crate::cluster::start::ClusterNode;
+use crate::config::RuntimeKind;
 use crate::data::Data;
 use crate::error::{OpenError, wrong};
 use crate::runtime::clock::SystemClock;
@@ -35,6 +35,7 @@ use crate::runtime::waits::Queues;
 use crate::runtime::{CoreState, Runtime};
 use crate::server::Server;
 use crate::server::session::ParsedRequests;
+use crate::{closure, cpus};
 
 /// Builds everything that a core owns, on its own thread.
 pub(super) fn build_core(
@@ -44,14 +45,13 @@ pub(super) fn build_core(
     registry: &Registry,
     data: Option<&Data>,
 ) -> Result<Runtime, OpenError> {
-    let mut ring = DataRing::new(&RING, Arc::clone(node.ports[id].bell()))?;
+    let (mut ring, io) = open_io(id, node)?;
     assert_eq!(
         listeners.len(),
         node.client_listeners.len(),
         "a listener's number is its entrance's"
     );
     listeners.into_iter().for_each(|listener| ring.listen(listener));
-    let io = IoPort::new();
     let open = |index| open_store(index, node, registry, data, &io);
     let mut core =
         core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
@@ -87,6 +87,25 @@ pub(super) fn build_core(
         batch: ParsedRequests::new(),
     };
     Ok(Runtime { state, server: Server::new(ring, unread) })
+}
+
+/// A core's ways to its sockets and to its disk.
+fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
+    let (bell, wanted) = (node.ports[id].bell(), node.config.runtime);
+    if wanted != Some(RuntimeKind::Portable) {
+        match cpus::check_kernel().and_then(|()| Ok(DataRing::new(&RING, Arc::clone(bell))?)) {
+            Ok(ring) => return Ok((ring, IoPort::new())),
+            Err(error) if wanted.is_some() => return Err(error),
+            Err(_) if node.is_portable.swap(true, Ordering::Relaxed) => {}
+            Err(reason) => {
+                tracing::warn!(%reason, "using epoll and disk threads, which are slower");
+            }
+        }
+    }
+    node.is_portable.store(true, Ordering::Relaxed);
+    let open =
+        || Ok((DataRing::portable(&RING, Arc::clone(bell))?, IoPort::with_threads(bell.watch()?)));
+    open().map_err(|error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() })
 }
 
 /// The state machine of a core with these stores.

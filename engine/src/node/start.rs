@@ -4,7 +4,6 @@ use std::io;
 use std::mem::take;
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,7 +13,6 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use event_listener::Event;
 use futures_lite::FutureExt;
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use gridkv_cluster::TokenKey;
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shard::SMALL_VALUE_BYTES;
@@ -41,19 +39,16 @@ use crate::loads::Loads;
 use crate::local::{Local, Service};
 use crate::metrics::resident_bytes;
 use crate::runtime::clock::wall_time;
+use crate::runtime::executor::{self, Executor, Urgency};
 use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
-use crate::runtime::tasks::{Urgency, start_heartbeat};
 use crate::runtime::{Runtime, pump};
 use crate::server::commands::handlers;
 use crate::server::secure::TlsListener;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
 use crate::{cpus, spin};
-
-/// The kernel's list of processors.
-const PROCESSORS: &str = "/sys/devices/system/cpu";
 
 /// Time that a core may take to leave its loop after the node has quit. A core checks in each turn.
 const QUIT_LIMIT: Duration = Duration::from_secs(5);
@@ -148,7 +143,6 @@ impl Threads {
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
         know_backend(&mut config, &registry)?;
-        cpus::check_kernel()?;
         let places = cpus::choose(&config.cores)?;
         let core_count = places.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
@@ -197,6 +191,7 @@ impl Threads {
             core_stops: Event::new(),
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
+            is_portable: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             shutdown_requested: AtomicBool::new(false),
             handlers: handlers::by_place(),
@@ -351,9 +346,9 @@ impl Drop for Threads {
 /// The main function of a core's thread.
 fn run_core(seat: Seat) {
     let (id, node) = (seat.id, Arc::clone(&seat.node));
-    let place = if node.config.is_pinned { Placement::Fixed(seat.cpu) } else { Placement::Unbound };
+    let cpu = node.config.is_pinned.then_some(seat.cpu);
     spin::set_core(true);
-    if let Some((executor, core)) = seat.build(place, None) {
+    if let Some((executor, core)) = seat.build(cpu, None) {
         note_end(id, &executor.run(core));
     }
     leave(id, &node);
@@ -371,34 +366,22 @@ impl Seat {
     /// `None` when the core could not be built, which was reported.
     pub(crate) fn build(
         self,
-        place: Placement,
+        cpu: Option<usize>,
         host: Option<Rc<Host>>,
-    ) -> Option<(LocalExecutor, impl Future<Output = std::thread::Result<()>> + 'static)> {
+    ) -> Option<(Executor, impl Future<Output = std::thread::Result<()>> + 'static)> {
         let Self { id, node, mailbox, listeners, registry, data, services, started, .. } = self;
         let core = build_core(id, &node, listeners, &registry, data.as_deref());
         let built = core.and_then(|core| {
-            // The executor reads the list of processors there.
-            if !matches!(place, Placement::Unbound) && !Path::new(PROCESSORS).is_dir() {
-                let reason =
-                    format!("{PROCESSORS} is not there: mount /sys, or set pinned = false");
-                return Err(OpenError::Core { core: id, reason });
-            }
-            // The executor's own rings serve only tasks; sockets and files use the data ring. Its I/O memory
-            // is for buffers that it would lend to files.
-            let executor = LocalExecutorBuilder::new(place)
-                .name(&format!("gridkv-core-{id}"))
-                .io_memory(64 << 10)
-                .ring_depth(64)
-                .make();
+            let executor = Executor::new(cpu, !core.server.ring.is_portable());
             Ok((executor.map_err(|error| core_error(id, &error))?, core))
         });
         match built {
             Ok((executor, core)) => {
                 let run = async move {
-                    start_heartbeat();
-                    let queue = core.state.tasks.queues().of(Urgency::Client);
-                    let core = seat_core(core, mailbox, host, node, services, started);
-                    glommio::spawn_local_into(core, queue).expect("the queue was just made").await
+                    let (sender, ended) = oneshot::async_channel();
+                    let core = Box::pin(seat_core(core, mailbox, host, node, services, started));
+                    executor::spawn(Urgency::Client, async { drop(sender.send(core.await)) });
+                    ended.await.unwrap_or_else(|error| Err(Box::new(error)))
                 };
                 Some((executor, run))
             }

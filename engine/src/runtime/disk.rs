@@ -20,6 +20,7 @@ impl CoreState {
 impl Runtime {
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self) {
+        self.state.io.run_threads();
         while let Some(Submission { entry, token }) = self.state.io.next_submission() {
             // SAFETY: the memory that the entry points to stays in the port until `complete` is
             // called with the token, which only happens for `Event::Completed`; a port that is
@@ -31,6 +32,7 @@ impl Runtime {
     /// Waits until the kernel has finished all disk operations.
     pub(crate) fn finish_io(&mut self) {
         loop {
+            self.state.io.reap_threads();
             self.submit_io();
             if self.state.io.in_flight() == 0 {
                 return;

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use glommio::{LocalExecutor, Placement};
 use rustix::event::epoll;
 
+use super::executor::{self, Executor, Urgency};
 use super::pump::Alarms;
 use super::tasks::ShardAccess;
 use crate::node::Node;
@@ -150,7 +150,7 @@ pub(crate) struct Hosted {
     id: usize,
     node: Arc<Node>,
     host: Rc<Host>,
-    executor: LocalExecutor,
+    executor: Executor,
 }
 
 impl Hosted {
@@ -158,8 +158,8 @@ impl Hosted {
     pub(crate) fn start(seat: Seat) -> Option<Self> {
         let (id, node, host) = (seat.id, Arc::clone(&seat.node), Rc::new(Host::new()));
         spin::set_core(true);
-        // Unbound, as threads that this one starts would inherit its processor.
-        let Some((executor, core)) = seat.build(Placement::Unbound, Some(Rc::clone(&host))) else {
+        // Not pinned, as threads that this one starts would inherit its processor.
+        let Some((executor, core)) = seat.build(None, Some(Rc::clone(&host))) else {
             leave(id, &node);
             spin::set_core(false);
             return None;
@@ -172,7 +172,7 @@ impl Hosted {
                 leave(id, &node);
                 host.end();
             };
-            glommio::spawn_local(core).detach();
+            executor::spawn(Urgency::Client, core);
             hosted.host.turn().await
         });
         Some(hosted)

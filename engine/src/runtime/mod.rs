@@ -27,6 +27,7 @@ pub(crate) mod counters;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
 mod error_counts;
+pub(crate) mod executor;
 #[expect(unsafe_code, reason = "the C library is handed a function")]
 pub(crate) mod fork;
 pub(crate) mod host;

@@ -6,20 +6,18 @@
 //! ring and on the bell.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
-use glommio::io::PollableFd;
-use glommio::timer::Timer;
 use gridkv_core::forward::Mail;
 use gridkv_net::ring::Wait;
 
 use super::Runtime;
 use super::clock::wall_time;
+use super::executor::{self, Watched};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
@@ -58,8 +56,8 @@ struct Pump<'a> {
     /// messages are handled at once, since answers make room, and a core that waits can still be asked for
     /// its state.
     put_off: VecDeque<Message>,
-    activity: PollableFd<File>,
-    bell: PollableFd<File>,
+    activity: Box<dyn Watched>,
+    bell: Box<dyn Watched>,
     /// The service's thread that the core runs on, if it does.
     host: Option<Rc<Host>>,
     next_tick: Instant,
@@ -98,14 +96,13 @@ pub(crate) async fn run(
     alarms: Alarms,
     host: Option<Rc<Host>>,
 ) {
-    let pollable = |alarm| PollableFd::new(File::from(alarm)).expect("called within an executor");
     let next_tick = runtime.state.now + TICK;
     let mut pump = Pump {
         runtime,
         mailbox,
         put_off: VecDeque::new(),
-        activity: pollable(alarms.activity),
-        bell: pollable(alarms.bell),
+        activity: executor::watch(alarms.activity),
+        bell: executor::watch(alarms.bell),
         host,
         next_tick,
         ended_at: next_tick,
@@ -141,6 +138,7 @@ impl Pump<'_> {
         let bell = state.node.ports[state.id].bell();
         bell.wake_up();
         turned.expect("the kernel knows the ring");
+        state.io.reap_threads();
         state.counters.turns += 1;
         state.now = Instant::now();
         let turns = Rc::clone(&state.turns);
@@ -318,20 +316,9 @@ impl Pump<'_> {
         state.tasks.lend(state.core.shards.lend());
         let pause = async {
             if must_stay {
-                return glommio::executor().yield_task_queue_now().await;
+                return executor::yield_now().await;
             }
-            let limit = async {
-                Timer::new(limit).await;
-            };
-            let activity = async {
-                // Fails only without an executor; then the limit ends the sleep.
-                let _ = self.activity.readable().await;
-            };
-            let mail = async {
-                // As above.
-                let _ = self.bell.readable().await;
-            };
-            activity.or(mail).or(limit).await;
+            self.activity.readable().or(self.bell.readable()).or(executor::pause(limit)).await;
         };
         match &self.host {
             None => pause.await,
@@ -344,9 +331,7 @@ impl Pump<'_> {
         state.core.shards.take_back(state.tasks.take_back());
         state.node.ports[state.id].bell().wake_up();
         server.ring.notify(false);
-        let mut count = [0; 8];
-        // Empty unless the ring was active.
-        let _ = rustix::io::read(self.activity.get_ref(), &mut count);
+        self.activity.reset();
     }
 
     /// Handles messages, a bounded number with a bounded number of requests.

@@ -1,13 +1,10 @@
 //! Commands that need several steps or several cores run as tasks of the core's executor, beside
 //! the loop. Their client waits; other clients do not.
 //!
-//! The executor has a queue for each [`Urgency`], with shares of the core's time: when both have
-//! work, walks over all keys get a tenth of the time of clients.
-//!
 //! The embedding service's own tasks run here, too, and use the shards directly: while the executor runs, the
 //! loop stands still, and lends the shards.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,85 +13,19 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
-use glommio::timer::Timer;
-use glommio::{Latency, Shares, TaskQueueHandle};
 use gridkv_core::error::Error;
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
+use super::executor::{self, Urgency};
 use super::turns::{Phase, Turns};
-
-/// The priority of a task, by who waits for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Urgency {
-    /// A client, for an answer that takes few steps. The loop of the core runs here too.
-    Client,
-    /// Background work, and long requests: they yield to everything else.
-    Background,
-    /// The embedding service, for whatever it does.
-    Service,
-}
-
-/// The executor's queues, by urgency.
-#[derive(Clone, Copy)]
-pub(crate) struct Queues {
-    client: TaskQueueHandle,
-    background: TaskQueueHandle,
-    service: TaskQueueHandle,
-}
-
-impl Queues {
-    /// Makes the queues of the executor that this runs on.
-    pub(crate) fn new() -> Self {
-        let executor = glommio::executor();
-        let queue = |shares, name| {
-            executor.create_task_queue(Shares::Static(shares), Latency::NotImportant, name)
-        };
-        Self {
-            client: queue(1_000, "client"),
-            background: queue(100, "background"),
-            service: queue(1_000, "service"),
-        }
-    }
-
-    pub(crate) fn of(&self, urgency: Urgency) -> TaskQueueHandle {
-        match urgency {
-            Urgency::Client => self.client,
-            Urgency::Background => self.background,
-            Urgency::Service => self.service,
-        }
-    }
-}
-
-/// Pauses a task of a core for `time`.
-pub(crate) async fn pause(time: Duration) {
-    Timer::new(time).await;
-}
 
 /// The reply of a task, piece after piece.
 pub(crate) type Pieces = Vec<Vec<u8>>;
 
-/// Interval at which a sleeping executor is woken at least: one without tasks, and one with some.
-const HEARTBEAT: Duration = Duration::from_millis(100);
-const HEARTBEAT_BUSY: Duration = Duration::from_millis(5);
-
-/// Wakes the executor that this runs on periodically, for as long as it lives.
-///
-/// # Why
-///
-/// An executor whose preemption timer fires before it has begun to run its queues (because its
-/// thread was paused that long) takes them for empty, and goes to sleep on tasks that are ready.
-/// With a timer always pending this causes a delay and not a hang. For the same reason no queue
-/// asks for a low latency: that would make the preemption timer a short one.
-pub(crate) fn start_heartbeat() {
-    glommio::spawn_local(async {
-        loop {
-            Timer::new(HEARTBEAT).await;
-        }
-    })
-    .detach();
-}
+/// Interval at which a thread of the service runs the executor while there are tasks.
+const REST_MAX: Duration = Duration::from_millis(5);
 
 /// Steps that take longer are logged.
 const STEP_MAX: Duration = Duration::from_millis(2);
@@ -132,10 +63,6 @@ pub(crate) struct Tasks {
     done: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
     turns: Rc<Turns>,
-    /// Whether the heartbeat for running tasks is active.
-    is_beating: Cell<bool>,
-    /// Created by the executor, once it runs.
-    queues: OnceCell<Queues>,
     /// The core's shards, while tasks run.
     lent: RefCell<Vec<Shard>>,
     are_locked: Cell<bool>,
@@ -152,18 +79,11 @@ impl Tasks {
             done: RefCell::new(Vec::new()),
             bell,
             turns,
-            is_beating: Cell::new(false),
-            queues: OnceCell::new(),
             lent: RefCell::default(),
             are_locked: Cell::new(false),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
         }
-    }
-
-    /// The queues, for the executor that this runs on.
-    pub(crate) fn queues(&self) -> Queues {
-        *self.queues.get_or_init(Queues::new)
     }
 
     /// Runs `command`; its reply goes to `reply_slot`. Call it on the core's own thread, from within
@@ -187,24 +107,15 @@ impl Tasks {
             tasks.running.set(tasks.running.get() - 1);
             tasks.bell.ring();
         };
-        let queue = self.queues().of(urgency);
-        glommio::spawn_local_into(task, queue).expect("a queue lives as long as its core").detach();
+        executor::spawn(urgency, task);
     }
 
-    /// Counts a new task. While there are tasks the executor may sleep, and is woken often.
+    /// Counts a new task.
     fn begin(self: &Rc<Self>) {
-        self.running.set(self.running.get() + 1);
-        if self.is_beating.replace(true) {
-            return;
+        if self.running.replace(self.running.get() + 1) == 0 {
+            let tasks = Rc::clone(self);
+            executor::on_tasks(move || tasks.are_running());
         }
-        let tasks = Rc::clone(self);
-        glommio::spawn_local(async move {
-            while tasks.are_running() {
-                Timer::new(HEARTBEAT_BUSY).await;
-            }
-            tasks.is_beating.set(false);
-        })
-        .detach();
     }
 
     /// Runs a task that no client waits for.
@@ -223,8 +134,7 @@ impl Tasks {
             tasks.running.set(tasks.running.get() - 1);
             tasks.bell.ring();
         };
-        let queue = self.queues().of(urgency);
-        glommio::spawn_local_into(task, queue).expect("a queue lives as long as its core").detach();
+        executor::spawn(urgency, task);
     }
 
     /// Starts a task of the embedding service. The executor runs until the task has ended, whether it keeps its
@@ -236,8 +146,7 @@ impl Tasks {
             drop(running);
         };
         let work = timed(Rc::clone(&self.turns), Some("service"), work);
-        let queue = self.queues().of(Urgency::Service);
-        glommio::spawn_local_into(work, queue).expect("a queue lives as long as its core").detach();
+        executor::spawn(Urgency::Service, work);
     }
 
     /// Lends the shards to tasks until they are taken back.
@@ -270,7 +179,7 @@ impl Tasks {
     /// The longest time that running tasks can wait for the executor, if one of them is a thread of the
     /// service.
     pub(crate) fn rest_max(&self) -> Duration {
-        if self.running.get() > 1 { HEARTBEAT_BUSY } else { Duration::MAX }
+        if self.running.get() > 1 { REST_MAX } else { Duration::MAX }
     }
 
     /// Whether there are replies to take.
@@ -352,6 +261,10 @@ impl ShardAccess {
             tasks.bell.ring();
         }
         Ok(result)
+    }
+
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.running.0.spawn_service(task);
     }
 
     pub(crate) fn stopping(&self) -> Stopping {

@@ -75,6 +75,8 @@ pub(super) struct Buffers {
     memory: Pages,
     count: u16,
     buffer_bytes: u32,
+    /// The next entry to use, where the kernel does not keep that.
+    head: u16,
     tail: u16,
     owner: u64,
     lent_count: u16,
@@ -82,9 +84,9 @@ pub(super) struct Buffers {
 
 impl Buffers {
     /// Maps `count` (a power of two, at most 32,768) buffers of `buffer_bytes` bytes, registers
-    /// them and lends all of them to the kernel.
+    /// them and lends all of them to the kernel. Without an io_uring they are filled through [`Buffers::next_free`].
     pub(super) fn register(
-        submitter: &Submitter<'_>,
+        submitter: Option<Submitter<'_>>,
         count: u16,
         buffer_bytes: u32,
     ) -> io::Result<Self> {
@@ -92,17 +94,41 @@ impl Buffers {
         let entries = Pages::map(usize::from(count) * size_of::<BufRingEntry>())?;
         let memory = Pages::map(usize::from(count) * buffer_bytes as usize)?;
         let address = entries.base.as_ptr().addr() as u64;
-        // SAFETY: the entries are page-aligned, `count` of them are mapped, and they stay mapped
-        // until the ring is gone (see the invariants).
-        unsafe { submitter.register_buf_ring_with_flags(address, count, GROUP, 0)? };
+        if let Some(submitter) = submitter {
+            // SAFETY: the entries are page-aligned, `count` of them are mapped, and they stay mapped
+            // until the ring is gone (see the invariants).
+            unsafe { submitter.register_buf_ring_with_flags(address, count, GROUP, 0)? };
+        }
         let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
         let mut buffers =
-            Self { entries, memory, count, buffer_bytes, tail: 0, owner, lent_count: 0 };
+            Self { entries, memory, count, buffer_bytes, head: 0, tail: 0, owner, lent_count: 0 };
         for id in 0..count {
             buffers.stage(id);
         }
         buffers.publish();
         Ok(buffers)
+    }
+
+    /// The buffer that the kernel would fill next, of buffers that were not registered.
+    pub(super) fn next_free(&mut self) -> Option<&mut [u8]> {
+        let len = self.buffer_bytes as usize;
+        let offset = (self.head != self.tail).then(|| usize::from(self.id_at_head()) * len)?;
+        // SAFETY: staged ids are below `count`, so the buffer lies within the mapping, and it is lent to nobody.
+        Some(unsafe { std::slice::from_raw_parts_mut(self.memory.base.as_ptr().add(offset), len) })
+    }
+
+    /// Returns the id of that buffer, which was filled.
+    pub(super) fn use_next(&mut self) -> u16 {
+        assert_ne!(self.head, self.tail);
+        let id = self.id_at_head();
+        self.head = self.head.wrapping_add(1);
+        id
+    }
+
+    fn id_at_head(&self) -> u16 {
+        let index = usize::from(self.head & (self.count - 1));
+        // SAFETY: `index` is below `count`, so the entry lies within the mapping.
+        unsafe { &*self.entries.base.as_ptr().cast::<BufRingEntry>().add(index) }.bid()
     }
 
     /// Takes over buffer `id`, which the kernel has filled with `len` bytes.

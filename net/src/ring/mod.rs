@@ -32,7 +32,8 @@
 //! # Supported kernels
 //!
 //! Linux 6.1 has all required features (multishot accept 5.19, multishot receive 6.0, deferred task
-//! running 6.1). If deferred task running is refused, cooperative running is used.
+//! running 6.1). If deferred task running is refused, cooperative running is used. Without io_uring there is
+//! [`DataRing::portable`].
 
 #[expect(unsafe_code, reason = "memory is shared with the kernel")]
 mod buffers;
@@ -40,24 +41,31 @@ mod conn;
 mod doorbell;
 #[expect(unsafe_code, reason = "the system call takes raw arguments")]
 mod enter;
+#[expect(unsafe_code, reason = "requests name descriptors and bytes by their numbers")]
+mod epoll;
 mod event;
+#[expect(unsafe_code, reason = "the kernel is handed pointers")]
+mod kernel;
+mod request;
 mod setup;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use io_uring::{IoUring, cqueue, opcode, squeue, types};
-use rustix::event::{EventfdFlags, eventfd};
+use io_uring::squeue;
 
-use self::buffers::{Buffers, GROUP};
+use self::buffers::Buffers;
 pub use self::conn::ConnectionId;
 use self::conn::{Connection, Connections, Receiving, Sending};
 pub use self::doorbell::Doorbell;
-use self::enter::{Enter, is_wanted};
+use self::enter::Enter;
+use self::epoll::Epoll;
 pub use self::event::{Completed, Event, Interest, Received, Wait};
+use self::kernel::Kernel;
+use self::request::{Completion, Request};
 use self::setup::build;
 pub use self::setup::{Config, SetupError};
 
@@ -107,8 +115,7 @@ fn listener_id(number: usize) -> ConnectionId {
 /// One core's sockets. Belongs to the thread that made it.
 pub struct DataRing {
     // Dropped first, so that the kernel releases the memory below before it is freed.
-    uring: IoUring,
-    enter: Enter,
+    kernel: Kernel,
     buffers: Buffers,
     connections: Connections,
     /// Connections whose receive found no buffer, in the order in which they are armed again.
@@ -119,8 +126,7 @@ pub struct DataRing {
     doorbell: Arc<Doorbell>,
     doorbell_armed: bool,
     doorbell_count: Box<u64>,
-    activity: Option<OwnedFd>,
-    completions: VecDeque<cqueue::Entry>,
+    completions: VecDeque<Completion>,
     /// Number of the owner's unfinished operations.
     foreign_count: usize,
     /// Watched descriptors, kept open until the kernel has released them.
@@ -136,11 +142,30 @@ impl DataRing {
     pub fn new(config: &Config, doorbell: Arc<Doorbell>) -> Result<Self, SetupError> {
         let uring = build(config)?;
         let enter = Enter::new(&uring);
-        let buffers =
-            Buffers::register(&uring.submitter(), config.buffer_count, config.buffer_bytes)?;
+        Self::on(Kernel::Uring(Box::new(uring), enter), config, doorbell).map_err(SetupError::from)
+    }
+
+    /// Like [`DataRing::new`], on `epoll`: it needs neither io_uring nor locked memory, and makes a system call for each
+    /// receive and send. It cannot [`submit`](DataRing::submit).
+    ///
+    /// # Errors
+    ///
+    /// When the process has no descriptor or memory left.
+    pub fn portable(config: &Config, doorbell: Arc<Doorbell>) -> io::Result<Self> {
+        Self::on(Kernel::Epoll(Epoll::new()?), config, doorbell)
+    }
+
+    /// Whether it was made by [`DataRing::portable`].
+    #[must_use]
+    pub const fn is_portable(&self) -> bool {
+        matches!(self.kernel, Kernel::Epoll(_))
+    }
+
+    fn on(mut kernel: Kernel, config: &Config, doorbell: Arc<Doorbell>) -> io::Result<Self> {
+        let submitter = kernel.uring().map(|uring| uring.submitter());
+        let buffers = Buffers::register(submitter, config.buffer_count, config.buffer_bytes)?;
         Ok(Self {
-            uring,
-            enter,
+            kernel,
             buffers,
             connections: Connections::default(),
             starved: VecDeque::new(),
@@ -149,7 +174,6 @@ impl DataRing {
             doorbell,
             doorbell_armed: false,
             doorbell_count: Box::new(0),
-            activity: None,
             completions: VecDeque::new(),
             foreign_count: 0,
             watched: BTreeMap::new(),
@@ -186,7 +210,7 @@ impl DataRing {
         for number in 0..self.listeners.len() {
             if self.listeners[number].is_accepting {
                 let accept = user_data(Operation::Accept, listener_id(number));
-                self.push(&opcode::AsyncCancel::new(accept).build(), Operation::Other, NOBODY);
+                self.push(Request::Cancel(accept), Operation::Other, NOBODY);
             }
         }
     }
@@ -274,7 +298,7 @@ impl DataRing {
         if connection.operations == 0 {
             // The end of the connection is always reported through a completion.
             connection.operations = 1;
-            self.push(&opcode::Nop::new().build(), Operation::Cancel, id);
+            self.push(Request::Nop, Operation::Cancel, id);
         }
     }
 
@@ -290,13 +314,14 @@ impl DataRing {
     ///
     /// # Panics
     ///
-    /// When the token has more than 56 bits.
+    /// When the token has more than 56 bits, or the ring is portable.
     #[expect(unsafe_code, reason = "what the entry points to is the caller's to keep")]
     pub unsafe fn submit(&mut self, entry: squeue::Entry, token: u64) {
         assert!(token < TOKEN_END, "a token fits beside the operation's name");
         self.foreign_count += 1;
         let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
-        self.push_entry(&entry.user_data(data));
+        // SAFETY: as the caller vouches.
+        unsafe { self.kernel.push_entry(&entry.user_data(data), &mut self.completions) };
     }
 
     /// Waits for a descriptor to become ready, once: [`Event::Ready`] reports it.
@@ -305,23 +330,18 @@ impl DataRing {
     ///
     /// When the token is in use by a watch that has not ended.
     pub fn watch(&mut self, descriptor: Arc<OwnedFd>, interest: Interest, token: u32) {
-        let flags = match interest {
-            Interest::Readable => libc::POLLIN,
-            Interest::Writable => libc::POLLOUT,
-        };
-        let flags = u32::from(flags.cast_unsigned());
-        let poll = opcode::PollAdd::new(types::Fd(descriptor.as_raw_fd()), flags).build();
+        let poll = Request::Poll(descriptor.as_raw_fd(), interest);
         let before = self.watched.insert(token, descriptor);
         assert!(before.is_none(), "a token has one watch at a time");
-        self.push(&poll, Operation::Watch, ConnectionId { slot: token, generation: 0 });
+        self.push(poll, Operation::Watch, ConnectionId { slot: token, generation: 0 });
     }
 
     /// Ends a watch early; [`Event::Ready`] is still reported.
     pub fn unwatch(&mut self, token: u32) {
         if self.watched.contains_key(&token) {
             let id = ConnectionId { slot: token, generation: 0 };
-            let cancel = opcode::AsyncCancel::new(user_data(Operation::Watch, id)).build();
-            self.push(&cancel, Operation::Other, NOBODY);
+            let cancel = Request::Cancel(user_data(Operation::Watch, id));
+            self.push(cancel, Operation::Other, NOBODY);
         }
     }
 
@@ -347,9 +367,7 @@ impl DataRing {
         if !self.doorbell_armed {
             self.arm_doorbell();
         }
-        self.enter.turn(&mut self.uring, wait)?;
-        self.completions.extend(self.uring.completion());
-        Ok(())
+        self.kernel.turn(wait, &mut self.buffers, &mut self.completions)
     }
 
     /// Arms receives that found no buffer. It arms as many as there are buffers, since each takes one
@@ -385,36 +403,26 @@ impl DataRing {
     /// Whether a turn without waiting would find work. Costs no system call.
     #[must_use]
     pub fn has_work(&mut self) -> bool {
-        !self.completions.is_empty()
-            || !self.uring.completion().is_empty()
-            || !self.uring.submission().is_empty()
-            || is_wanted(&mut self.uring)
-            || self.may_arm_starved()
+        !self.completions.is_empty() || self.kernel.has_work() || self.may_arm_starved()
     }
 
     /// An event descriptor that becomes readable when the kernel has completions or work for this
-    /// ring, for an owner that sleeps outside [`DataRing::turn`]. It stays silent until
+    /// ring, for an owner that sleeps outside [`DataRing::turn`]. It may stay silent until
     /// [`DataRing::notify`] turns it on.
     ///
     /// # Errors
     ///
     /// When the process has no descriptor left.
     pub fn activity(&mut self) -> io::Result<OwnedFd> {
-        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        self.uring.submitter().register_eventfd(event.as_raw_fd())?;
-        self.uring.completion().disable_eventfd();
-        let shared = event.try_clone()?;
-        self.activity = Some(event);
-        Ok(shared)
+        self.kernel.activity()
     }
 
     /// Turns the [activity](DataRing::activity) descriptor on or off.
     pub fn notify(&mut self, on: bool) {
-        assert!(self.activity.is_some(), "there is a descriptor to notify");
-        if on {
-            self.uring.completion().enable_eventfd();
-        } else {
-            self.uring.completion().disable_eventfd();
+        match self.kernel.uring() {
+            Some(uring) if on => uring.completion().enable_eventfd(),
+            Some(uring) => uring.completion().disable_eventfd(),
+            None => {}
         }
     }
 
@@ -448,26 +456,24 @@ impl DataRing {
     }
 
     /// Translates one completion into an event; most have none.
-    fn take(&mut self, entry: &cqueue::Entry) -> Option<Event> {
-        let data = entry.user_data();
+    fn take(&mut self, entry: &Completion) -> Option<Event> {
+        let data = entry.user_data;
         #[expect(clippy::cast_possible_truncation, reason = "takes the fields apart")]
         let id =
             ConnectionId { slot: (data >> 32) as u32, generation: (data >> 8) as u32 & 0xff_ffff };
         match data & 0xff {
             operation if operation == Operation::Accept as u64 => self.on_accept(id.slot(), entry),
-            operation if operation == Operation::Receive as u64 => {
-                self.on_receive(id, entry.result(), entry.flags())
-            }
+            operation if operation == Operation::Receive as u64 => self.on_receive(id, entry),
             operation if operation == Operation::Send as u64 => self.on_send(id, entry),
             operation if operation == Operation::Doorbell as u64 => {
-                self.doorbell_armed = false;
+                self.doorbell_armed = entry.has_more;
                 None
             }
             operation if operation == Operation::Other as u64 => None,
             operation if operation == Operation::Foreign as u64 => {
                 self.foreign_count -= 1;
                 let token = data >> OPERATION_BITS;
-                Some(Event::Completed(Completed { token, result: entry.result() }))
+                Some(Event::Completed(Completed { token, result: entry.result }))
             }
             operation if operation == Operation::Watch as u64 => {
                 self.watched.remove(&id.slot);
@@ -478,11 +484,11 @@ impl DataRing {
     }
 
     #[expect(unsafe_code, reason = "the kernel hands out a descriptor by its number")]
-    fn on_accept(&mut self, listener: usize, entry: &cqueue::Entry) -> Option<Event> {
-        if !cqueue::more(entry.flags()) {
+    fn on_accept(&mut self, listener: usize, entry: &Completion) -> Option<Event> {
+        if !entry.has_more {
             self.listeners[listener].is_accepting = false;
         }
-        match entry.result() {
+        match entry.result {
             result if result >= 0 => {
                 // SAFETY: the kernel has just made this descriptor for us; so nothing else owns it.
                 let socket = unsafe { OwnedFd::from_raw_fd(result) };
@@ -496,8 +502,9 @@ impl DataRing {
         }
     }
 
-    fn on_receive(&mut self, id: ConnectionId, result: i32, flags: u32) -> Option<Event> {
-        let mut received = cqueue::buffer_select(flags).map(|buffer| {
+    fn on_receive(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
+        let Completion { result, buffer, has_more, .. } = *entry;
+        let mut received = buffer.map(|buffer| {
             let len = u32::try_from(result).unwrap_or(0);
             Received { connection: id, lent: self.buffers.take(buffer, len) }
         });
@@ -509,7 +516,7 @@ impl DataRing {
         }
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         let closing = connection.closing;
-        if !cqueue::more(flags) {
+        if !has_more {
             connection.operations -= 1;
             connection.receiving = match result {
                 _ if result == -libc::ENOBUFS => Receiving::Starved,
@@ -534,7 +541,7 @@ impl DataRing {
         received.map(Event::Received)
     }
 
-    fn on_send(&mut self, id: ConnectionId, entry: &cqueue::Entry) -> Option<Event> {
+    fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         connection.operations -= 1;
         if connection.closing {
@@ -542,9 +549,9 @@ impl DataRing {
             return self.free_if_over(id);
         }
         let sending = connection.sending.as_mut().expect("a send completes once");
-        match usize::try_from(entry.result()) {
+        match usize::try_from(entry.result) {
             Ok(len) => sending.sent += len,
-            Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result()) => {}
+            Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
             Err(_) => {
                 // The unsent bytes are lost, so sending later ones would make no sense.
                 connection.sending = None;
@@ -581,15 +588,15 @@ impl DataRing {
         assert_eq!(connection.receiving, Receiving::Paused);
         connection.receiving = Receiving::Armed;
         connection.operations += 1;
-        let socket = types::Fd(connection.socket.as_raw_fd());
-        self.push(&opcode::RecvMulti::new(socket, GROUP).build(), Operation::Receive, id);
+        let socket = connection.socket.as_raw_fd();
+        self.push(Request::Receive(socket), Operation::Receive, id);
     }
 
     fn cancel_receive(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(id) else { return };
         connection.operations += 1;
         let target = user_data(Operation::Receive, id);
-        self.push(&opcode::AsyncCancel::new(target).build(), Operation::Cancel, id);
+        self.push(Request::Cancel(target), Operation::Cancel, id);
     }
 
     fn submit_send(&mut self, id: ConnectionId) {
@@ -600,10 +607,8 @@ impl DataRing {
         let rest = &sending.bytes[sending.sent..];
         // The kernel takes at most this much at once anyway; the rest follows.
         let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
-        let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), rest.as_ptr(), len)
-            .flags(libc::MSG_NOSIGNAL)
-            .build();
-        self.push(&send, Operation::Send, id);
+        let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);
+        self.push(send, Operation::Send, id);
     }
 
     fn arm_accepts(&mut self) {
@@ -612,40 +617,26 @@ impl DataRing {
             let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_accepting) else {
                 continue;
             };
-            let accept = opcode::AcceptMulti::new(types::Fd(socket.as_raw_fd()))
-                .flags(libc::SOCK_CLOEXEC)
-                .build();
+            let accept = Request::Accept(socket.as_raw_fd());
             listener.is_accepting = true;
-            self.push(&accept, Operation::Accept, listener_id(number));
+            self.push(accept, Operation::Accept, listener_id(number));
         }
     }
 
     fn arm_doorbell(&mut self) {
-        let bell: RawFd = self.doorbell.descriptor();
-        let count: *mut u64 = &raw mut *self.doorbell_count;
-        let read = opcode::Read::new(types::Fd(bell), count.cast(), 8).build();
+        let read = Request::ReadCount(self.doorbell.descriptor(), &raw mut *self.doorbell_count);
         self.doorbell_armed = true;
-        self.push(&read, Operation::Doorbell, NOBODY);
+        self.push(read, Operation::Doorbell, NOBODY);
     }
 
-    fn push(&mut self, entry: &squeue::Entry, operation: Operation, id: ConnectionId) {
-        self.push_entry(&entry.clone().user_data(user_data(operation, id)));
-    }
-
+    #[inline]
     #[expect(unsafe_code, reason = "the kernel is handed pointers")]
-    fn push_entry(&mut self, entry: &squeue::Entry) {
-        loop {
-            // SAFETY: everything that the entry points to outlives its completion: sockets and bytes
-            // being sent belong to a slot that is kept until then, the doorbell's word and descriptor
-            // to the ring, and the ring is dropped (which ends all operations) before either. For the
-            // owner's operations, the caller of `submit` guarantees it.
-            if unsafe { self.uring.submission().push(entry) }.is_ok() {
-                return;
-            }
-            // Completions that are not taken can keep the kernel from taking submissions.
-            self.completions.extend(self.uring.completion());
-            self.enter.make_room(&mut self.uring);
-        }
+    fn push(&mut self, request: Request, operation: Operation, id: ConnectionId) {
+        let Self { kernel, buffers, completions, .. } = self;
+        // SAFETY: everything that the request points to outlives its completion: sockets and bytes
+        // being sent belong to a slot that is kept until then, the doorbell's word and descriptor
+        // to the ring, and the ring is dropped (which ends all operations) before either.
+        unsafe { kernel.push(request, user_data(operation, id), buffers, completions) };
     }
 }
 
@@ -660,7 +651,7 @@ impl Drop for DataRing {
             self.unwatch(token);
         }
         let bell = user_data(Operation::Doorbell, NOBODY);
-        self.push(&opcode::AsyncCancel::new(bell).build(), Operation::Other, NOBODY);
+        self.push(Request::Cancel(bell), Operation::Other, NOBODY);
         // Bounded: the kernel ends the remaining operations when the ring is closed.
         for _ in 0..1_000 {
             let is_accepting = self.listeners.iter().any(|listener| listener.is_accepting);
@@ -676,10 +667,10 @@ impl Drop for DataRing {
 impl DataRing {
     /// One turn while the ring is dropped. Returns whether it failed.
     fn turn_over(&mut self) -> bool {
-        if self.enter.turn(&mut self.uring, Wait::AtMost(Duration::from_millis(1))).is_err() {
+        let wait = Wait::AtMost(Duration::from_millis(1));
+        if self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err() {
             return true;
         }
-        self.completions.extend(self.uring.completion());
         while let Some(event) = self.next_event() {
             if let Event::Received(received) = event {
                 self.recycle(received);

@@ -3,10 +3,16 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Instant;
 
+use io_uring::{opcode, types};
+
 use super::*;
 
 const CONFIG: Config = Config { submission_count: 64, buffer_count: 8, buffer_bytes: 1_024 };
 const LIMIT: Duration = Duration::from_secs(20);
+
+thread_local! {
+    static IS_PORTABLE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
 
 /// A ring with a listener on a free port.
 struct World {
@@ -22,7 +28,11 @@ impl World {
 
     fn with(config: &Config) -> Self {
         let bell = Arc::new(Doorbell::new().unwrap());
-        let mut ring = DataRing::new(config, bell).unwrap();
+        let mut ring = if IS_PORTABLE.get() {
+            DataRing::portable(config, bell).unwrap()
+        } else {
+            DataRing::new(config, bell).unwrap()
+        };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         ring.listen(listener.into());
@@ -161,9 +171,9 @@ fn rearmed_receives_are_bounded_by_buffers() {
         world.ring.recycle(received);
     }
     assert!(world.ring.has_work());
-    let before = world.ring.uring.submission().len();
+    let before = world.ring.kernel.uring().unwrap().submission().len();
     world.ring.arm_starved();
-    assert_eq!(world.ring.uring.submission().len(), before + 3);
+    assert_eq!(world.ring.kernel.uring().unwrap().submission().len(), before + 3);
     assert_eq!(world.ring.starved.len(), 29);
     for received in lent {
         world.ring.recycle(received);
@@ -180,11 +190,9 @@ fn failed_receive_returns_its_buffer() {
     // The kernel takes the buffers in order: this is the first. It is given back below, as if the
     // kernel had named it with an error.
     let Event::Received(_) = world.next() else { panic!("bytes") };
-    let (has_buffer, has_more) = (1, 2);
-    let flags = has_buffer | has_more;
-    assert_eq!(cqueue::buffer_select(flags), Some(0));
-    assert!(cqueue::more(flags));
-    assert!(world.ring.on_receive(id, -libc::ECONNRESET, flags).is_none());
+    let failed =
+        Completion { user_data: 0, result: -libc::ECONNRESET, buffer: Some(0), has_more: true };
+    assert!(world.ring.on_receive(id, &failed).is_none());
     // The dropped event was never recycled, so one buffer is missing.
     assert_eq!(world.ring.buffers.free_count(), usize::from(CONFIG.buffer_count) - 1);
     client.write_all(&[5; 20_000]).unwrap();
@@ -224,13 +232,16 @@ fn overflowed_completions_are_fetched_without_waiting() {
         let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
         let entry = opcode::Nop::new().build().user_data(data);
         // SAFETY: the entry points to nothing.
-        while unsafe { world.ring.uring.submission().push(&entry) }.is_err() {
-            world.ring.uring.submit().unwrap();
+        while unsafe { world.ring.kernel.uring().unwrap().submission().push(&entry) }.is_err() {
+            world.ring.kernel.uring().unwrap().submit().unwrap();
         }
         world.ring.foreign_count += 1;
     }
-    world.ring.uring.submit().unwrap();
-    assert!(world.ring.uring.submission().cq_overflow(), "the test is about an overflow");
+    world.ring.kernel.uring().unwrap().submit().unwrap();
+    assert!(
+        world.ring.kernel.uring().unwrap().submission().cq_overflow(),
+        "the test is about an overflow"
+    );
     let mut tokens = Vec::new();
     // Each turn fetches as many as fit.
     while world.ring.has_work() {
@@ -487,4 +498,21 @@ fn token_of_too_many_bits_is_owners_mistake() {
     let mut world = World::new();
     // SAFETY: the entry points to nothing.
     unsafe { world.ring.submit(opcode::Nop::new().build(), TOKEN_END) };
+}
+
+#[test]
+fn portable_ring_behaves_the_same() {
+    IS_PORTABLE.set(true);
+    clients_keep_their_listener_until_it_stops();
+    bytes_go_in_and_out_in_order();
+    answer_larger_than_the_socket_buffers_arrives_whole();
+    buffer_shortage_starves_no_connection();
+    paused_connection_is_read_after_resuming();
+    pausing_and_resuming_at_once_loses_nothing();
+    closed_client_is_reported_and_slot_reused();
+    closing_while_send_is_stuck_frees_connection();
+    half_closed_client_still_gets_its_answer();
+    doorbell_ends_a_wait();
+    activity_descriptor_tells_of_input_only_when_asked();
+    IS_PORTABLE.set(false);
 }

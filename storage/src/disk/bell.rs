@@ -36,10 +36,12 @@ impl Bell {
     pub fn new(port: &IoPort) -> io::Result<(Self, BellRope)> {
         // Without NONBLOCK, so that the kernel waits for a ring instead of failing the read.
         let descriptor = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
-        let rope = BellRope(Arc::new(descriptor.try_clone()?));
+        let rope = BellRope(port.bell().map_or_else(|| descriptor.try_clone().map(Arc::new), Ok)?);
+        // The bell of a port with threads wakes the core itself: a read would keep one of them for ever.
+        let is_armed = port.bell().is_some();
         let inbox = Inbox::new(VecDeque::new().into());
         let descriptor = Rc::new(descriptor);
-        Ok((Self { port: port.clone(), inbox, descriptor, is_armed: false }, rope))
+        Ok((Self { port: port.clone(), inbox, descriptor, is_armed }, rope))
     }
 
     /// Lets the next ring wake the core; one since the last call does so at once.

@@ -8,6 +8,7 @@
 //!
 //! While the core runs, its data ring executes the operations. When a store is opened, closed or
 //! checked without a running core, the port uses a ring of its own ([`IoPort::drive`]).
+//! Without io_uring, threads take the place of the first ring, and the caller that of the second.
 //!
 //! # Invariants
 //!
@@ -22,17 +23,23 @@
 //!   the rest. A sync that failed with another error is never repeated: the second one would
 //!   succeed although the data is lost.
 
-use std::cell::RefCell;
+mod call;
+mod workers;
+
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ffi::CString;
 use std::fmt;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
-use io_uring::{IoUring, opcode, squeue, types};
+use io_uring::{IoUring, squeue};
 use rustix::fs::OFlags;
 
+use self::call::Call;
+use self::workers::Workers;
 use super::{Buffer, SyncMethod};
 
 /// Most bytes that one submission moves.
@@ -101,50 +108,41 @@ struct Job {
 }
 
 impl Job {
-    /// The next submission for the kernel.
-    fn entry(&mut self) -> squeue::Entry {
+    /// The next step for the kernel.
+    fn call(&mut self) -> Call {
         let moved_len = self.moved_len;
+        let len = |buffer: &[u8]| {
+            u32::try_from((buffer.len() - moved_len).min(MOVE_BYTES_MAX))
+                .expect("the length is bounded")
+        };
         match &mut self.work {
-            Work::Read { descriptor, offset, buffer } => {
-                let rest = &mut buffer[moved_len..];
-                let len = rest.len().min(MOVE_BYTES_MAX);
-                let len = u32::try_from(len).expect("the length is bounded");
-                opcode::Read::new(types::Fd(descriptor.as_raw_fd()), rest.as_mut_ptr(), len)
-                    .offset(*offset + moved_len as u64)
-                    .build()
-            }
+            Work::Read { descriptor, offset, buffer } => Call::Read {
+                fd: descriptor.as_raw_fd(),
+                len: len(buffer),
+                bytes: buffer[moved_len..].as_mut_ptr(),
+                offset: *offset + moved_len as u64,
+            },
             Work::Write { descriptor, buffer, .. } if moved_len == buffer.len() => {
-                fsync(descriptor, true)
+                Call::Sync { fd: descriptor.as_raw_fd(), is_data_only: true }
             }
-            Work::Write { descriptor, offset, buffer, durable } => {
-                let rest = &buffer[moved_len..];
-                let len = rest.len().min(MOVE_BYTES_MAX);
-                let len = u32::try_from(len).expect("the length is bounded");
-                let is_dsync = *durable == Some(SyncMethod::Dsync);
-                opcode::Write::new(types::Fd(descriptor.as_raw_fd()), rest.as_ptr(), len)
-                    .offset(*offset + moved_len as u64)
-                    .rw_flags(if is_dsync { libc::RWF_DSYNC } else { 0 })
-                    .build()
+            Work::Write { descriptor, offset, buffer, durable } => Call::Write {
+                fd: descriptor.as_raw_fd(),
+                len: len(buffer),
+                bytes: buffer[moved_len..].as_ptr(),
+                offset: *offset + moved_len as u64,
+                flags: if *durable == Some(SyncMethod::Dsync) { libc::RWF_DSYNC } else { 0 },
+            },
+            Work::Sync { descriptor, is_data_only } => {
+                Call::Sync { fd: descriptor.as_raw_fd(), is_data_only: *is_data_only }
             }
-            Work::Sync { descriptor, is_data_only } => fsync(descriptor, *is_data_only),
-            Work::Reserve { descriptor, bytes } => {
-                opcode::Fallocate::new(types::Fd(descriptor.as_raw_fd()), *bytes).build()
-            }
-            Work::Truncate { descriptor, bytes } => {
-                opcode::Ftruncate::new(types::Fd(descriptor.as_raw_fd()), *bytes).build()
-            }
+            Work::Reserve { descriptor, bytes } => Call::Reserve(descriptor.as_raw_fd(), *bytes),
+            Work::Truncate { descriptor, bytes } => Call::Truncate(descriptor.as_raw_fd(), *bytes),
             Work::Open { directory, name, flags, .. } => {
-                opcode::OpenAt::new(types::Fd(directory.as_raw_fd()), name.as_ptr())
-                    .flags(flags.bits().cast_signed())
-                    .mode(0o640)
-                    .build()
+                Call::Open(directory.as_raw_fd(), name.as_ptr(), flags.bits().cast_signed())
             }
-            Work::Unlink { directory, name } => {
-                opcode::UnlinkAt::new(types::Fd(directory.as_raw_fd()), name.as_ptr()).build()
-            }
+            Work::Unlink { directory, name } => Call::Unlink(directory.as_raw_fd(), name.as_ptr()),
             Work::Close { descriptor } => {
-                let descriptor = descriptor.as_ref().expect("the descriptor is still open");
-                opcode::Close::new(types::Fd(descriptor.as_raw_fd())).build()
+                Call::Close(descriptor.as_ref().expect("the descriptor is still open").as_raw_fd())
             }
         }
     }
@@ -153,7 +151,7 @@ impl Job {
     ///
     /// # Safety
     ///
-    /// The kernel has returned this result for the job's [`Job::entry`], and it is passed here once.
+    /// The kernel has returned this result for the job's [`Job::call`], and it is passed here once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
         if let Work::Close { descriptor } = &mut self.work {
             // The descriptor is closed even after an error, unless the kernel has not begun.
@@ -205,11 +203,6 @@ impl Job {
     }
 }
 
-fn fsync(descriptor: &OwnedFd, is_data_only: bool) -> squeue::Entry {
-    let flags = if is_data_only { types::FsyncFlags::DATASYNC } else { types::FsyncFlags::empty() };
-    opcode::Fsync::new(types::Fd(descriptor.as_raw_fd())).flags(flags).build()
-}
-
 /// Counts `count` bytes as moved. `None` when there is more to move; an error when nothing moves.
 fn move_on(moved_len: &mut usize, count: usize, len: usize) -> Option<Result<(), ()>> {
     assert!(*moved_len + count <= len, "the kernel moves no more than it was asked to");
@@ -259,6 +252,20 @@ impl Table {
     }
 
     fn next_submission(&mut self) -> Option<Submission> {
+        self.next_call().map(|(token, call)| Submission { entry: call.entry(), token })
+    }
+
+    /// Carries out all queued operations in this thread. Returns whether there were any.
+    fn execute_all(&mut self) -> bool {
+        let has_any = !self.queue.is_empty();
+        while let Some((token, call)) = self.next_call() {
+            // SAFETY: the table keeps what the call points to until it is told of the end, which is here.
+            unsafe { self.complete(token, call.execute()) };
+        }
+        has_any
+    }
+
+    fn next_call(&mut self) -> Option<(u64, Call)> {
         while let Some(slot) = self.queue.pop_front() {
             let entry = &mut self.slots[slot as usize];
             let job = entry.job.as_mut().expect("a queued slot has a job");
@@ -271,7 +278,7 @@ impl Table {
             job.is_with_kernel = true;
             self.in_flight += 1;
             let token = (u64::from(entry.generation) << 32) | u64::from(slot);
-            return Some(Submission { entry: job.entry(), token });
+            return Some((token, job.call()));
         }
         None
     }
@@ -363,9 +370,13 @@ fn is_passing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ENOMEM))
 }
 
+#[derive(Default)]
 struct Shared {
     // The first field, so that the ring is closed before the table checks for operations still under way.
     driver: RefCell<Option<Driver>>,
+    workers: Option<RefCell<Workers>>,
+    /// Whether the port does without a ring of its own.
+    is_ringless: Cell<bool>,
     table: RefCell<Table>,
 }
 
@@ -390,7 +401,41 @@ impl IoPort {
     /// A port without operations.
     #[must_use]
     pub fn new() -> Self {
-        Self(Rc::new(Shared { driver: RefCell::new(None), table: RefCell::default() }))
+        Self(Rc::default())
+    }
+
+    /// A port that uses no io_uring: see [`IoPort::run_threads`]. The end of an operation is announced by a write to
+    /// `bell`, an event descriptor.
+    #[must_use]
+    pub fn with_threads(bell: OwnedFd) -> Self {
+        let workers = Some(RefCell::new(Workers::new(bell)));
+        Self(Rc::new(Shared { workers, is_ringless: Cell::new(true), ..Shared::default() }))
+    }
+
+    /// Hands the queued operations to the port's threads, if it has any.
+    #[inline]
+    pub fn run_threads(&self) {
+        let Some(workers) = &self.0.workers else { return };
+        let mut table = self.0.table.borrow_mut();
+        while let Some((token, call)) = table.next_call() {
+            // SAFETY: the table keeps what the call points to until `reap_threads` reports its end, or else for ever.
+            unsafe { workers.borrow_mut().start(token, call, table.in_flight) };
+        }
+    }
+
+    /// Handles the operations that these threads have ended.
+    #[inline]
+    pub fn reap_threads(&self) {
+        while let Some((token, result)) = self.0.workers.as_ref().and_then(|it| it.borrow().poll())
+        {
+            // SAFETY: the workers get only this port's calls, and report the end of each once.
+            unsafe { self.complete(token, result) };
+        }
+    }
+
+    /// The descriptor that wakes the core of a port with threads.
+    pub(super) fn bell(&self) -> Option<Arc<OwnedFd>> {
+        self.0.workers.as_ref().map(|workers| Arc::clone(&workers.borrow().bell))
     }
 
     /// The next operation for the kernel. The caller submits it to an io_uring, and calls
@@ -433,17 +478,25 @@ impl IoPort {
     ///
     /// # Errors
     ///
-    /// When the kernel provides no ring or accepts no submissions, or when `wait` finds no operation
+    /// When the kernel accepts no submissions, or when `wait` finds no operation
     /// under way.
     pub fn drive(&self, wait: bool) -> io::Result<()> {
         let mut driver = self.0.driver.borrow_mut();
-        let driver = match &mut *driver {
-            Some(driver) => driver,
-            none => none.insert(Driver::new()?),
+        if driver.is_none() && !self.0.is_ringless.get() {
+            *driver = Driver::new().ok();
+            self.0.is_ringless.set(driver.is_none());
+        }
+        let idle = || io::Error::other("no operation is under way");
+        let Some(driver) = &mut *driver else {
+            return if self.0.table.borrow_mut().execute_all() || !wait {
+                Ok(())
+            } else {
+                Err(idle())
+            };
         };
         driver.fill(&mut self.0.table.borrow_mut());
         if wait && driver.in_flight == 0 {
-            return Err(io::Error::other("an operation is under way"));
+            return Err(idle());
         }
         driver.turn(&self.0.table, wait)
     }

@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, LocalCore, OpenError, Shard, glommio};
+use gridkv::{Engine, Error, LocalCore, OpenError, Shard};
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
@@ -97,7 +97,7 @@ fn local_core_runs_the_services_tasks() {
     let mut core = builder(SHAPES[0])
         .service(|local| async move {
             for _ in 0..10 {
-                glommio::timer::sleep(Duration::from_millis(1)).await;
+                local.sleep(Duration::from_millis(1)).await;
                 local.increment("runs", 1).await.unwrap();
             }
         })

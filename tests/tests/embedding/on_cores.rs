@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard, glommio};
+use gridkv::{Engine, Error, Outcome, SetOptions, SetOutcome, Shard};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
@@ -52,7 +52,7 @@ fn waiting_task_neither_blocks_nor_crosses_cores() {
     let task = handle.spawn_on(here.clone(), |local| async move {
         let refused = local.with(&there, |_| ());
         while local.get(&here).await? != Some(b"go".to_vec()) {
-            glommio::timer::sleep(Duration::from_millis(1)).await;
+            local.sleep(Duration::from_millis(1)).await;
         }
         refused
     });

@@ -7,7 +7,7 @@ use super::{
     RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, scan,
     scripts, session, sync, transactions, two_keys,
 };
-use crate::runtime::tasks::Urgency;
+use crate::runtime::executor::Urgency;
 
 const fn task(run: RunTask) -> Handler {
     Handler::Task(run, Urgency::Client)

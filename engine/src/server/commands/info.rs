@@ -114,7 +114,8 @@ fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
     line(report, "redis_mode", if is_replicated { "cluster" } else { "standalone" });
     line(report, "os", format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
     line(report, "arch_bits", 64);
-    line(report, "multiplexing_api", "io_uring");
+    let is_portable = node.is_portable.load(std::sync::atomic::Ordering::Relaxed);
+    line(report, "multiplexing_api", if is_portable { "epoll" } else { "io_uring" });
     line(report, "process_id", std::process::id());
     line(report, "run_id", &node.run_id);
     line(report, "tcp_port", node.tcp_address().map_or(0, |address| address.port()));

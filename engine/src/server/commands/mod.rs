@@ -32,7 +32,8 @@ use self::scope::Caller;
 use super::session::Client;
 use crate::handle::Handle;
 use crate::runtime::CoreState;
-use crate::runtime::tasks::{Pieces, Urgency};
+use crate::runtime::executor::Urgency;
+use crate::runtime::tasks::Pieces;
 
 /// A command about the connection.
 pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result<(), Failure>;

@@ -396,7 +396,7 @@ pub(super) fn debug_sleep(call: TaskCall) -> Task {
         let seconds = text(&call.arguments[2]).parse::<f64>().ok();
         let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
         let duration = duration.ok_or(Failure::NotAFloat)?;
-        glommio::timer::Timer::new(duration.min(Duration::from_secs(3_600))).await;
+        crate::runtime::executor::pause(duration.min(Duration::from_secs(3_600))).await;
         call.reply_ok();
         Ok(())
     })

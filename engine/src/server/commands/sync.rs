@@ -24,7 +24,7 @@ use gridkv_core::walk::Cursor;
 use super::{SessionCall, TaskCall};
 use crate::handle::Handle;
 use crate::runtime::Runtime;
-use crate::runtime::tasks::pause;
+use crate::runtime::executor::pause;
 
 /// While a client has not read this many bytes, no further piece is made.
 const UNREAD_BYTES_MAX: usize = 1 << 20;

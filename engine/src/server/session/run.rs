@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
 use crate::handle::Handle;
 use crate::runtime::CoreState;
-use crate::runtime::tasks::{Urgency, pause};
+use crate::runtime::executor::{Urgency, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
 
 /// Requests of at least this many bytes are timed on their own, whatever their command.

@@ -178,3 +178,22 @@ fn recreated_file_spares_the_snapshots_link() {
         assert!(std::fs::read(kept).unwrap().iter().all(|byte| *byte == 8));
     }
 }
+
+#[test]
+fn disk_without_io_uring_is_a_disk() {
+    for method in METHODS {
+        let mut directories = Vec::new();
+        contract::check(|| {
+            directories.push(tempfile::tempdir().unwrap());
+            let bell = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
+            Box::new(
+                DirectDisk::open(
+                    directories.last().unwrap().path(),
+                    IoPort::with_threads(bell),
+                    method,
+                )
+                .unwrap(),
+            )
+        });
+    }
+}

@@ -1,0 +1,170 @@
+//! Tasks without io_uring: they take turns in the order in which they were woken, and the thread sleeps in `poll`.
+//!
+//! `async-io` would bring a thread of its own through which all cores are woken, so timers are kept here.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use async_executor::LocalExecutor;
+use futures_lite::FutureExt;
+use futures_lite::future::{poll_fn, yield_now};
+use gridkv_net::ring::Doorbell;
+use rustix::event::{PollFd, PollFlags, Timespec};
+
+use super::{Scheduler, Step, Urgency, Watched};
+
+/// By deadline and number.
+type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
+
+pub(super) struct Portable {
+    tasks: LocalExecutor<'static>,
+    timers: Timers,
+    timer_count: Cell<u64>,
+    sources: RefCell<Vec<Rc<Source>>>,
+    signal: Arc<Signal>,
+    /// Readable when the signal has found the thread asleep.
+    alarm: OwnedFd,
+}
+
+/// Wakes the thread, from any other.
+struct Signal {
+    is_set: AtomicBool,
+    bell: Doorbell,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_set.store(true, Ordering::Release);
+        self.bell.ring();
+    }
+}
+
+impl Portable {
+    pub(super) fn new() -> io::Result<Self> {
+        let bell = Doorbell::new()?;
+        Ok(Self {
+            tasks: LocalExecutor::new(),
+            timers: Timers::default(),
+            timer_count: Cell::new(0),
+            sources: RefCell::default(),
+            alarm: bell.watch()?,
+            signal: Arc::new(Signal { is_set: AtomicBool::new(false), bell }),
+        })
+    }
+
+    /// Wakes the tasks whose timers or descriptors are ready. Sleeps first, unless a task can run.
+    fn react(&self) {
+        let (now, sources) = (Instant::now(), self.sources.borrow());
+        let due: Vec<_> =
+            self.timers.borrow_mut().extract_if(..=(now, u64::MAX), |_, _| true).collect();
+        due.into_iter().for_each(|(_, waker)| waker.wake());
+        let awaited: Vec<_> = sources.iter().filter(|it| it.waker.borrow().is_some()).collect();
+        self.signal.bell.fall_asleep();
+        let is_woken = self.signal.is_set.swap(false, Ordering::Acquire);
+        if is_woken && awaited.is_empty() {
+            return self.signal.bell.wake_up();
+        }
+        let deadline =
+            if is_woken { Some(now) } else { self.timers.borrow().keys().next().map(|key| key.0) };
+        let limit = deadline.and_then(|it| Timespec::try_from(it - now).ok());
+        let descriptors = awaited.iter().map(|source| &source.descriptor).chain([&self.alarm]);
+        let mut polled: Vec<_> = descriptors.map(|it| PollFd::new(it, PollFlags::IN)).collect();
+        // After a signal, nothing is ready.
+        let _ = rustix::event::poll(&mut polled, limit.as_ref());
+        self.signal.bell.wake_up();
+        for (index, _) in polled.iter().enumerate().filter(|(_, it)| !it.revents().is_empty()) {
+            match awaited.get(index) {
+                Some(source) => source.waker.take().into_iter().for_each(Waker::wake),
+                None => drop(rustix::io::read(&self.alarm, &mut [0; 8])),
+            }
+        }
+    }
+}
+
+impl Scheduler for Portable {
+    fn run(&self, main: Step<'_>) {
+        // One task at a time, so that none that is always ready keeps the loop from its sockets.
+        let tasks = async {
+            loop {
+                self.tasks.tick().await;
+                yield_now().await;
+            }
+        };
+        let (mut both, waker) =
+            (std::pin::pin!(main.or(tasks)), Waker::from(Arc::clone(&self.signal)));
+        while both.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            self.react();
+        }
+    }
+
+    fn spawn(&self, _: Urgency, task: Step<'static>) {
+        self.tasks.spawn(task).detach();
+    }
+
+    fn sleep(&self, time: Duration) -> Step<'static> {
+        let key = (Instant::now() + time, self.timer_count.replace(self.timer_count.get() + 1));
+        let timer = Timer { timers: Rc::clone(&self.timers), key };
+        Box::pin(poll_fn(move |context| timer.poll(context)))
+    }
+
+    fn yield_now(&self) -> Step<'static> {
+        Box::pin(yield_now())
+    }
+
+    fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched> {
+        let source = Rc::new(Source { descriptor, waker: RefCell::new(None) });
+        self.sources.borrow_mut().push(Rc::clone(&source));
+        Box::new(source)
+    }
+}
+
+struct Timer {
+    timers: Timers,
+    key: (Instant, u64),
+}
+
+impl Timer {
+    fn poll(&self, context: &Context<'_>) -> Poll<()> {
+        if Instant::now() >= self.key.0 {
+            return Poll::Ready(());
+        }
+        self.timers.borrow_mut().insert(self.key, context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.timers.borrow_mut().remove(&self.key);
+    }
+}
+
+struct Source {
+    descriptor: OwnedFd,
+    /// Taken when the descriptor is readable.
+    waker: RefCell<Option<Waker>>,
+}
+
+impl Watched for Rc<Source> {
+    fn readable(&self) -> Step<'_> {
+        let mut has_begun = false;
+        Box::pin(poll_fn(move |context| {
+            if std::mem::replace(&mut has_begun, true) && self.waker.borrow().is_none() {
+                return Poll::Ready(());
+            }
+            self.waker.replace(Some(context.waker().clone()));
+            Poll::Pending
+        }))
+    }
+
+    fn reset(&self) {
+        let _ = rustix::io::read(&self.descriptor, &mut [0; 8]);
+    }
+}

@@ -1,0 +1,107 @@
+//! The two interfaces of the kernel that a data ring can use.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use io_uring::{IoUring, squeue};
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::buffers::Buffers;
+use super::enter::{Enter, is_wanted};
+use super::epoll::Epoll;
+use super::event::Wait;
+use super::request::{Completion, Request};
+
+pub(super) enum Kernel {
+    Uring(Box<IoUring>, Enter),
+    Epoll(Epoll),
+}
+
+impl Kernel {
+    pub(super) fn uring(&mut self) -> Option<&mut IoUring> {
+        match self {
+            Self::Uring(uring, _) => Some(uring),
+            Self::Epoll(_) => None,
+        }
+    }
+
+    /// # Safety
+    ///
+    /// What the request points to stays valid until its last completion; a listener until it is cancelled.
+    #[inline]
+    pub(super) unsafe fn push(
+        &mut self,
+        request: Request,
+        user_data: u64,
+        buffers: &mut Buffers,
+        completions: &mut VecDeque<Completion>,
+    ) {
+        // SAFETY: as the caller vouches.
+        unsafe {
+            match self {
+                Self::Uring(..) => {
+                    self.push_entry(&request.entry().user_data(user_data), completions);
+                }
+                Self::Epoll(epoll) => epoll.push(request, user_data, buffers),
+            }
+        }
+    }
+
+    /// # Safety
+    ///
+    /// As [`Kernel::push`].
+    pub(super) unsafe fn push_entry(
+        &mut self,
+        entry: &squeue::Entry,
+        completions: &mut VecDeque<Completion>,
+    ) {
+        let Self::Uring(uring, enter) = self else { panic!("only an io_uring takes entries") };
+        // SAFETY: as the caller vouches.
+        while unsafe { uring.submission().push(entry) }.is_err() {
+            // Completions that are not taken can keep the kernel from taking submissions.
+            completions.extend(uring.completion().map(Completion::from));
+            enter.make_room(uring);
+        }
+    }
+
+    pub(super) fn turn(
+        &mut self,
+        wait: Wait,
+        buffers: &mut Buffers,
+        completions: &mut VecDeque<Completion>,
+    ) -> io::Result<()> {
+        match self {
+            Self::Uring(uring, enter) => {
+                enter.turn(uring, wait)?;
+                completions.extend(uring.completion().map(Completion::from));
+            }
+            Self::Epoll(epoll) => {
+                epoll.turn(wait, buffers)?;
+                completions.append(&mut epoll.completions);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_work(&mut self) -> bool {
+        match self {
+            Self::Uring(uring, _) => {
+                !uring.completion().is_empty() || !uring.submission().is_empty() || is_wanted(uring)
+            }
+            Self::Epoll(epoll) => !epoll.completions.is_empty(),
+        }
+    }
+
+    pub(super) fn activity(&mut self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Uring(uring, _) => {
+                let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+                uring.submitter().register_eventfd(event.as_raw_fd())?;
+                uring.completion().disable_eventfd();
+                Ok(event)
+            }
+            Self::Epoll(epoll) => epoll.descriptor.try_clone(),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The operations of a data ring and their ends, whichever interface of the kernel carries them out.
+
+use std::os::fd::RawFd;
+
+use io_uring::types::Fd;
+use io_uring::{cqueue, opcode, squeue};
+
+use super::buffers::GROUP;
+use super::event::Interest;
+
+#[derive(Clone, Copy)]
+pub(super) enum Request {
+    /// Multishot.
+    Accept(RawFd),
+    /// Multishot, into provided buffers.
+    Receive(RawFd),
+    Send(RawFd, *const u8, u32),
+    /// Reads the count of an event descriptor.
+    ReadCount(RawFd, *mut u64),
+    Poll(RawFd, Interest),
+    /// Ends the request with this user data.
+    Cancel(u64),
+    Nop,
+}
+
+impl Request {
+    #[inline]
+    pub(super) fn entry(self) -> squeue::Entry {
+        match self {
+            Self::Accept(fd) => opcode::AcceptMulti::new(Fd(fd)).flags(libc::SOCK_CLOEXEC).build(),
+            Self::Receive(fd) => opcode::RecvMulti::new(Fd(fd), GROUP).build(),
+            Self::Send(fd, bytes, len) => {
+                opcode::Send::new(Fd(fd), bytes, len).flags(libc::MSG_NOSIGNAL).build()
+            }
+            Self::ReadCount(fd, count) => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
+            Self::Poll(fd, interest) => {
+                let flags =
+                    if interest == Interest::Readable { libc::POLLIN } else { libc::POLLOUT };
+                opcode::PollAdd::new(Fd(fd), flags.cast_unsigned().into()).build()
+            }
+            Self::Cancel(target) => opcode::AsyncCancel::new(target).build(),
+            Self::Nop => opcode::Nop::new().build(),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Completion {
+    pub(super) user_data: u64,
+    /// A count or a descriptor, or a negative error number.
+    pub(super) result: i32,
+    /// The provided buffer that was used.
+    pub(super) buffer: Option<u16>,
+    /// Whether the request goes on.
+    pub(super) has_more: bool,
+}
+
+impl Completion {
+    pub(super) const fn last(user_data: u64, result: i32) -> Self {
+        Self { user_data, result, buffer: None, has_more: false }
+    }
+}
+
+impl From<cqueue::Entry> for Completion {
+    #[inline]
+    fn from(entry: cqueue::Entry) -> Self {
+        let (buffer, has_more) =
+            (cqueue::buffer_select(entry.flags()), cqueue::more(entry.flags()));
+        Self { user_data: entry.user_data(), result: entry.result(), buffer, has_more }
+    }
+}

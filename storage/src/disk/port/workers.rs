@@ -1,0 +1,67 @@
+//! Threads that make a port's system calls, for a core without io_uring. They are started as calls overlap, and end with
+//! the port.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use super::call::Call;
+
+/// Enough that reads do not wait behind the syncs of some logs.
+const THREAD_COUNT_MAX: usize = 16;
+
+type Channel<T> = (Sender<(u64, T)>, Receiver<(u64, T)>);
+
+pub(super) struct Workers {
+    /// Calls and their results, each with its token.
+    calls: Channel<Call>,
+    results: Channel<i32>,
+    /// The event descriptor that wakes the core.
+    pub(super) bell: Arc<OwnedFd>,
+    thread_count: usize,
+}
+
+impl Workers {
+    pub(super) fn new(bell: OwnedFd) -> Self {
+        Self { calls: unbounded(), results: unbounded(), bell: Arc::new(bell), thread_count: 0 }
+    }
+
+    /// Starts one of `in_flight` calls.
+    ///
+    /// # Safety
+    ///
+    /// As [`Call::execute`], until [`Workers::poll`] returns the token; for ever, if this is dropped before.
+    pub(super) unsafe fn start(&mut self, token: u64, call: Call, in_flight: usize) {
+        let serve = |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
+            // SAFETY: as the caller vouches. Both sends fail only when nobody waits any more.
+            let _ = results.send((token, unsafe { call.execute() }));
+            let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
+        };
+        if self.thread_count < in_flight.min(THREAD_COUNT_MAX) {
+            let (calls, results, bell) =
+                (self.calls.1.clone(), self.results.0.clone(), Arc::clone(&self.bell));
+            let thread =
+                std::thread::Builder::new().name("gridkv-disk".to_owned()).spawn(move || {
+                    // It has inherited the processor of a pinned core.
+                    if let Ok(mask) =
+                        rustix::thread::sched_getaffinity(Some(rustix::process::getpid()))
+                    {
+                        let _ = rustix::thread::sched_setaffinity(None, &mask);
+                    }
+                    calls.iter().for_each(|call| serve(&results, &bell, call));
+                });
+            self.thread_count += usize::from(thread.is_ok());
+        }
+        if self.thread_count == 0 {
+            // The process may start no more threads.
+            return serve(&self.results.0, &self.bell, (token, call));
+        }
+        self.calls.0.send((token, call)).expect("a receiver is kept");
+    }
+
+    /// The token and the result of a call that has ended.
+    pub(super) fn poll(&self) -> Option<(u64, i32)> {
+        self.results.1.try_recv().ok()
+    }
+}
