@@ -1,0 +1,296 @@
+//! Many callers of an embedded engine, beside other stores: on a quiet machine, and with a busy loop on each processor.
+//!
+//! ```text
+//! cargo bench -p gridkv-bench --bench callers [-- threads | tasks | core | large]
+//! ```
+//!
+//! 100,000 keys of 16 B, drawn at random, with values of 64 B in memory. Each read returns a copy. All stores have their turn
+//! in each of [`ROUNDS`] rounds, and the results are medians. Redis takes part if `redis-server` is installed.
+
+#![expect(clippy::print_stdout, reason = "the results are the output")]
+
+use std::hint::black_box;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use gridkv::{Engine, Handle, Shard};
+use hdrhistogram::Histogram;
+use redb::ReadableDatabase as _;
+use redis::Commands as _;
+
+const KEY_COUNT: u64 = 100_000;
+const VALUE: [u8; 64] = [7; 64];
+const ROUNDS: usize = 3;
+const TIME: Duration = Duration::from_millis(400);
+const SHARED_BYTES: usize = 64 << 20;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// One thread's way to a store: it writes the key if told so, or else reads it.
+type Caller = Box<dyn FnMut(&[u8], bool) -> Result<Option<Vec<u8>>>>;
+type Store = Box<dyn Fn() -> Result<Caller> + Sync>;
+type Part = fn() -> Result<()>;
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let has = |word: &str| arguments.iter().any(|it| it == word);
+    let parts: [(&str, Part); 4] =
+        [("threads", threads), ("tasks", tasks), ("core", on_core), ("large", large)];
+    let is_wanted = |name| has("--bench") && (arguments.len() == 1 || has(name));
+    parts.iter().filter(|(name, _)| is_wanted(name)).try_for_each(|(_, run)| run())
+}
+
+fn key(number: u64) -> [u8; 16] {
+    let mut key = *b"session:........";
+    key[8..].copy_from_slice(&number.to_be_bytes());
+    key
+}
+
+fn open(shared_bytes: usize, key_count: u64) -> Result<Engine> {
+    let engine = Engine::builder().storage("memory").shared_reads(shared_bytes).open()?;
+    let store = engine.handle().blocking();
+    store
+        .run_on("", move |shard| (0..key_count).try_for_each(|it| shard.set(&key(it), &VALUE)))??;
+    store.get_many((0..key_count.min(1_000_000)).map(key))?;
+    Ok(engine)
+}
+
+/// A store whose threads each use a clone of `shared`.
+fn store<S: Clone + Sync + 'static>(
+    shared: S,
+    get: impl Fn(&S, &[u8]) -> Result<Option<Vec<u8>>> + Copy + Sync + 'static,
+    set: impl Fn(&S, &[u8]) -> Result<()> + Copy + Sync + 'static,
+) -> Store {
+    Box::new(move || {
+        let own = shared.clone();
+        Ok(Box::new(
+            move |key, writes| if writes { set(&own, key).map(|()| None) } else { get(&own, key) },
+        ))
+    })
+}
+
+fn gridkv(engine: &Engine) -> Store {
+    store(engine.handle().blocking(), |it, key| Ok(it.get(key)?), |it, key| Ok(it.set(key, VALUE)?))
+}
+
+fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
+    const TABLE: redb::TableDefinition<'_, &[u8], &[u8]> = redb::TableDefinition::new("items");
+    let dashmap = store(
+        std::sync::Arc::new(dashmap::DashMap::<Vec<u8>, Vec<u8>>::new()),
+        |it, key| Ok(it.get(key).map(|value| value.clone())),
+        |it, key| {
+            it.insert(key.to_vec(), VALUE.to_vec());
+            Ok(())
+        },
+    );
+    let moka = store(
+        moka::sync::Cache::<Vec<u8>, Vec<u8>>::new(10 * KEY_COUNT),
+        |it, key| Ok(it.get(key)),
+        |it, key| {
+            it.insert(key.to_vec(), VALUE.to_vec());
+            Ok(())
+        },
+    );
+    // A transaction for each read, so that it sees the latest write as with the others.
+    let redb = store(
+        std::sync::Arc::new(
+            redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new())?,
+        ),
+        |it, key| Ok(it.begin_read()?.open_table(TABLE)?.get(key)?.map(|it| it.value().to_vec())),
+        |it, key| {
+            let writing = it.begin_write()?;
+            writing.open_table(TABLE)?.insert(key, &VALUE[..])?;
+            Ok(writing.commit()?)
+        },
+    );
+    let database = fjall::Database::builder(directory.join("fjall")).open()?;
+    let fjall = store(
+        (database.keyspace("items", Default::default)?, database),
+        |it, key| Ok(it.0.get(key)?.map(|value| value.to_vec())),
+        |it, key| Ok(it.0.insert(key, VALUE)?),
+    );
+    let mut peers = vec![("dashmap", dashmap), ("moka", moka), ("redb", redb), ("fjall", fjall)];
+    peers.extend(redis(&directory.join("socket")).map(|store| ("Redis", store)));
+    for (_, store) in &peers {
+        let mut call = store()?;
+        (0..KEY_COUNT).try_for_each(|number| call(&key(number), true).map(drop))?;
+    }
+    Ok(peers)
+}
+
+fn redis(socket: &std::path::Path) -> Option<Store> {
+    struct Server(Child, redis::Client);
+    impl Drop for Server {
+        fn drop(&mut self) {
+            let _ = self.0.kill().and_then(|()| self.0.wait());
+        }
+    }
+    let client = redis::Client::open(format!("unix://{}", socket.display())).ok()?;
+    let mut command = Command::new("redis-server");
+    command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(socket).stdout(Stdio::null());
+    let mut server = Server(command.spawn().ok()?, client);
+    while server.1.get_connection().is_err() && server.0.try_wait().ok()?.is_none() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Some(Box::new(move || {
+        let mut connection = server.1.get_connection()?;
+        Ok(Box::new(move |key, writes| {
+            Ok(if writes { connection.set(key, &VALUE[..])? } else { connection.get(key)? })
+        }))
+    }))
+}
+
+/// Prints the medians of some rounds, each with a figure for each column.
+fn row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
+    let rounds = (0..ROUNDS).map(|_| round()).collect::<Result<Vec<_>>>()?;
+    let median = |column: usize| {
+        let mut figures: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
+        figures.sort_by(f64::total_cmp);
+        format!(" {:.0} |", figures[ROUNDS / 2])
+    };
+    println!("| {name} |{}", (0..rounds[0].len()).map(median).collect::<String>());
+    Ok(())
+}
+
+fn header(title: &str, columns: &[&str]) {
+    println!("\n| {title} | {} |\n|---|{}", columns.join(" | "), "---:|".repeat(columns.len()));
+}
+
+fn quiet_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
+    row(name, &mut round)?;
+    let (is_over, allowed) = (&AtomicBool::new(false), rustix::thread::sched_getaffinity(None)?);
+    std::thread::scope(|scope| {
+        for cpu in (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
+            scope.spawn(move || {
+                let mut own = rustix::thread::CpuSet::new();
+                own.set(cpu);
+                rustix::thread::sched_setaffinity(None, &own).expect("the processor is allowed");
+                while !black_box(is_over.load(Ordering::Relaxed)) {}
+            });
+        }
+        let result = row(&format!("{name}, busy"), round);
+        is_over.store(true, Ordering::Relaxed);
+        result
+    })
+}
+
+#[derive(Clone, Copy)]
+struct Load {
+    thread_count: u64,
+    write_percent: u8,
+    key_count: u64,
+}
+
+/// Thousands of calls a second.
+fn rate(store: &Store, load: Load) -> Result<f64> {
+    let started = Instant::now();
+    let run = || -> Result<f64> {
+        let (mut call, mut rng, mut count) = (store()?, Rng::new(), 0_u32);
+        while count % 64 != 0 || started.elapsed() < TIME {
+            let writes = rng.u8(..100) < load.write_percent;
+            assert!(black_box(call(&key(rng.u64(..load.key_count)), writes)?).is_some() || writes);
+            count += 1;
+        }
+        Ok(count.into())
+    };
+    let count: Result<f64> = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..load.thread_count).map(|_| scope.spawn(run)).collect();
+        threads.into_iter().map(|thread| thread.join().expect("each key has a value")).sum()
+    });
+    Ok(count? / started.elapsed().as_secs_f64() / 1e3)
+}
+
+fn threads() -> Result<()> {
+    let (directory, with, without) =
+        (tempfile::tempdir()?, open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?);
+    let mut stores = vec![("GridKV", gridkv(&with)), ("without `shared_reads`", gridkv(&without))];
+    stores.extend(peers(directory.path())?);
+    header("1,000 calls a second", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
+    for (name, thread_count, write_percent) in
+        [("1 thread reads", 1, 0), ("8 threads read", 8, 0), ("8 threads, 5 % writes", 8, 5)]
+    {
+        let load = Load { thread_count, write_percent, key_count: KEY_COUNT };
+        quiet_and_busy(name, || stores.iter().map(|(_, store)| rate(store, load)).collect())?;
+    }
+    Ok(())
+}
+
+/// Times each call, with one reading of the clock in it.
+async fn task(store: Handle, increments: bool, until: Instant) -> Result<Histogram<u32>> {
+    let (mut rng, mut latencies) = (Rng::new(), Histogram::new(2)?);
+    loop {
+        for _ in 0..16 {
+            let (key, started) = (key(rng.u64(..KEY_COUNT)), Instant::now());
+            if started > until {
+                return Ok(latencies);
+            } else if increments {
+                store.increment(&key[1..], 1).await?;
+            } else {
+                black_box(store.get(key).await?);
+            }
+            latencies.record(started.elapsed().as_nanos().try_into()?)?;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+fn tasks() -> Result<()> {
+    let (engine, runtime) =
+        (open(SHARED_BYTES, KEY_COUNT)?, tokio::runtime::Builder::new_multi_thread().build()?);
+    header("tasks of tokio", &["1,000 calls a second", "p50, ns", "p99, ns"]);
+    for (count, increments) in [(1, false), (256, false), (1, true), (16, true)] {
+        quiet_and_busy(
+            &format!("`{}` from {count}", if increments { "increment" } else { "get" }),
+            || {
+                let (until, mut all) = (Instant::now() + TIME, Histogram::<u32>::new(2)?);
+                let tasks: Vec<_> = (0..count)
+                    .map(|_| runtime.spawn(task(engine.handle(), increments, until)))
+                    .collect();
+                for task in tasks {
+                    all += runtime.block_on(task)??;
+                }
+                let [p50, p99] = [0.5, 0.99].map(|it| all.value_at_quantile(it) as f64);
+                Ok(vec![all.len() as f64 / TIME.as_secs_f64() / 1e3, p50, p99])
+            },
+        )?;
+    }
+    Ok(())
+}
+
+fn on_core() -> Result<()> {
+    const COUNT: u32 = 1_000_000;
+    let engines = [open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?];
+    header("on the core, ns", &["with `shared_reads`", "without"]);
+    for name in ["get", "set"] {
+        let run = move |shard: &mut Shard| -> Result<f64> {
+            let (mut rng, started, writes) = (Rng::new(), Instant::now(), name == "set");
+            for key in (0..COUNT).map(|_| key(rng.u64(..KEY_COUNT))) {
+                if writes {
+                    shard.set(&key, &VALUE)?;
+                } else {
+                    black_box(shard.get(&key)?);
+                }
+            }
+            Ok(started.elapsed().as_secs_f64() * 1e9 / f64::from(COUNT))
+        };
+        row(name, || engines.iter().map(|it| it.handle().blocking().run_on("", run)?).collect())?;
+    }
+    Ok(())
+}
+
+fn large() -> Result<()> {
+    let key_count = 10_000_000;
+    let (with, without) = (open(SHARED_BYTES, key_count)?, open(0, key_count)?);
+    let hit_count = || with.handle().blocking().stats().map(|it| it.shared_read_count as f64);
+    header("10 M keys, 1,000 reads a second", &["with `shared_reads`", "without", "hits, %"]);
+    for thread_count in [1, 8] {
+        let load = Load { thread_count, write_percent: 0, key_count };
+        row(&format!("threads: {thread_count}"), || {
+            let (before, shared) = (hit_count()?, rate(&gridkv(&with), load)?);
+            let percent = (hit_count()? - before) / (shared * 10.0 * TIME.as_secs_f64());
+            Ok(vec![shared, rate(&gridkv(&without), load)?, percent])
+        })?;
+    }
+    Ok(())
+}
