@@ -86,6 +86,7 @@ mod snapshot;
 mod strangers;
 mod tls;
 mod token_keys;
+mod typed;
 mod value;
 mod walk;
 
@@ -128,8 +129,9 @@ pub use crate::local_core::LocalCore;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::Reloaded;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
+pub use crate::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::value::ValueGuard;
-pub use crate::walk::{BlockingKeys, Keys, Page};
+pub use crate::walk::{BlockingKeys, Entries, Keys, Page};
 pub use gridkv_core::error::{Error, Outcome};
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Update, Versioned,

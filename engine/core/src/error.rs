@@ -36,6 +36,9 @@ pub enum Error {
     /// The value is not a decimal integer of 64 bits. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
+    /// A typed key or value could not be encoded or decoded, for this reason. Not applied.
+    #[error("a key or value does not fit its type: {0}")]
+    Codec(Box<str>),
     /// The sum does not fit into 64 bits. Not applied.
     #[error("increment or decrement would overflow")]
     Overflow,
@@ -162,6 +165,7 @@ impl Error {
             | Self::KeyTooLarge { .. }
             | Self::ValueTooLarge { .. }
             | Self::NotAnInteger
+            | Self::Codec(_)
             | Self::Overflow
             | Self::WrongShard
             | Self::WrongTag

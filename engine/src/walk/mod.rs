@@ -152,6 +152,12 @@ impl Keys {
         self
     }
 
+    /// Returns the values, too. They are read a little later than their keys; a key that is gone by then is left out.
+    #[must_use]
+    pub const fn entries(self) -> Entries {
+        Entries { keys: self, found: VecDeque::new() }
+    }
+
     /// The next key; `None` after the last. If the future is dropped early, no key is lost.
     ///
     /// # Errors
@@ -187,6 +193,41 @@ impl Stream for Keys {
     }
 }
 
+/// A key and its value.
+type KeyValue = (Vec<u8>, Vec<u8>);
+
+/// A walk over keys and their values: see [`Keys::entries`].
+#[derive(Debug)]
+pub struct Entries {
+    keys: Keys,
+    found: VecDeque<Result<KeyValue, Error>>,
+}
+
+impl Entries {
+    /// The next key and its value; `None` after the last. If the future is dropped early, no key is lost.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get`]. The walk can go on; a key whose value could not be read is left out.
+    pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
+        /// Values that are read together.
+        const BATCH: usize = 32;
+        while self.found.is_empty() {
+            let Some(first) = self.keys.next().await? else { break };
+            let Keys { handle, found: keys, .. } = &mut self.keys;
+            keys.push_front(first);
+            let batch =
+                keys.iter().take(BATCH).fold(handle.batch(), |batch, key| batch.get(&key[..]));
+            let results = batch.run().await;
+            for (key, result) in keys.drain(..results.len()).zip(results) {
+                self.found
+                    .extend(result.map(|it| it.into_value().map(|value| (key, value))).transpose());
+            }
+        }
+        self.found.pop_front().transpose()
+    }
+}
+
 /// [`Keys`] for a thread without an executor: an iterator.
 #[derive(Debug)]
 pub struct BlockingKeys(pub(crate) Keys);
@@ -202,6 +243,12 @@ impl BlockingKeys {
     #[must_use]
     pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
         Self(self.0.range(keys))
+    }
+
+    /// Returns the values, too: see [`Keys::entries`].
+    pub fn entries(self) -> impl Iterator<Item = Result<KeyValue, Error>> {
+        let mut entries = self.0.entries();
+        std::iter::from_fn(move || block_on(entries.next()).transpose())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Walks over ranges of keys.
 
-use gridkv::Engine;
+use gridkv::{Engine, Error, Expiry};
 
 fn key(number: u32) -> Vec<u8> {
     format!("key:{number:05}").into_bytes()
@@ -63,4 +63,27 @@ fn range_has_the_same_keys_on_every_storage() {
         assert_eq!(store.keys().unwrap().count(), 0);
         engine.shutdown().unwrap();
     }
+}
+
+#[test]
+fn typed_entries_come_in_the_order_of_numbers() {
+    let engine = Engine::builder().storage("memory").shards(3).ordered_index(true).open().unwrap();
+    let (store, names) = (engine.handle(), engine.handle().typed::<i64, String>("name:"));
+    // On a worker, so that the futures must be `Send`.
+    smol::block_on(smol::spawn(async move {
+        for number in -100..100 {
+            names.set(&number, &number.to_string()).await.unwrap();
+        }
+        store.set(names.key(&7).unwrap(), [0xff]).await.unwrap();
+        assert!(matches!(names.update(&7, Expiry::Keep, Option::take).await, Err(Error::Codec(_))));
+        let mut entries = names.entries();
+        for number in -100..99 {
+            assert_eq!(
+                entries.next().await.ok(),
+                (number != 7).then(|| Some((number, number.to_string())))
+            );
+            names.delete(&99).await.unwrap();
+        }
+        assert_eq!(entries.next().await, Ok(None));
+    }));
 }
