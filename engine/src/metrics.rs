@@ -118,7 +118,7 @@ fn metric(out: &mut String, name: &str, kind: &str, help: &str, value: impl std:
 /// of each core are added.
 pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> String {
     let mut out = String::new();
-    let (counters, store) = (&totals.all.counters, &totals.all.store);
+    let store = &totals.all.store;
     let uptime = handle.node().started_at.elapsed().as_secs_f64();
     let gauges: [(&str, &str, u64); 12] = [
         ("keys", "Live keys.", store.key_count),
@@ -143,6 +143,19 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     }
     write_access(&mut out, handle);
     metric(&mut out, "uptime_seconds", "gauge", "Time since the start.", uptime);
+    write_sums(&mut out, totals);
+    if let Some(log) = &totals.all.log {
+        write_log(&mut out, log);
+    }
+    write_turns(&mut out, &totals.all);
+    if per_core {
+        write_per_core(&mut out, totals);
+    }
+    out
+}
+
+fn write_sums(out: &mut String, totals: &Totals) {
+    let (counters, store) = (&totals.all.counters, &totals.all.store);
     let sums: [(&str, &str, u64); 18] = [
         ("commands_total", "Commands begun.", counters.commands),
         ("errors_total", "Error replies.", counters.errors.total),
@@ -176,16 +189,8 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
         ("sleeps_total", "Times a core went to sleep.", counters.sleeps),
     ];
     for (name, help, value) in sums {
-        metric(&mut out, name, "counter", help, value);
+        metric(out, name, "counter", help, value);
     }
-    if let Some(log) = &totals.all.log {
-        write_log(&mut out, log);
-    }
-    write_turns(&mut out, &totals.all);
-    if per_core {
-        write_per_core(&mut out, totals);
-    }
-    out
 }
 
 fn stopped_count(handle: &Handle) -> u64 {

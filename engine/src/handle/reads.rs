@@ -21,7 +21,8 @@ impl Handle {
     /// A key that was recently read or written by a single call is read in the calling thread, without a lock
     /// ([`Builder::shared_reads`](crate::Builder::shared_reads)); so are keys without a value. The result is the one that the
     /// core would give. In a cluster that needs [`Consistency::One`](crate::Consistency::One) and a copy on this node.
-    /// The future is then ready at once, so a loop of reads does not yield to other tasks.
+    /// The future is then ready at once, so a loop of reads does not yield to other tasks, and it does not wait for a write
+    /// that has had no answer yet.
     ///
     /// # Errors
     ///

@@ -13,7 +13,9 @@ mod sync {
     pub(super) use ::loom::sync::Arc;
     pub(super) use ::loom::sync::atomic::{AtomicU64, Ordering, fence};
 
-    pub(super) fn zeros(count: usize) -> Box<[AtomicU64]> {
+    pub(super) type Words = Box<[AtomicU64]>;
+
+    pub(super) fn zeros(count: usize) -> Words {
         (0..count).map(|_| AtomicU64::new(0)).collect()
     }
 }

@@ -5,6 +5,8 @@
 //! before anybody can see a newer one.
 
 mod ring;
+#[expect(unsafe_code, reason = "memory is mapped")]
+mod words;
 
 #[cfg(test)]
 mod loom;
@@ -25,12 +27,7 @@ mod sync {
     pub(super) use std::sync::Arc;
     pub(super) use std::sync::atomic::{AtomicU64, Ordering, fence};
 
-    /// Words whose pages take no memory until they are written.
-    #[expect(unsafe_code, reason = "writing the zeros would touch all pages")]
-    pub(super) fn zeros(count: usize) -> Box<[AtomicU64]> {
-        // SAFETY: an `AtomicU64` has the representation of a `u64`, for which zeros are valid.
-        unsafe { Box::new_zeroed_slice(count).assume_init() }
-    }
+    pub(super) use super::words::{Words, zeros};
 }
 
 /// An empty index that takes up to `bytes` bytes. A record takes 24 besides its key and value.

@@ -23,7 +23,7 @@
 
 use gridkv_cluster::{NodeId, Timestamp, Token, Version, WallTime};
 
-use super::sync::{Arc, AtomicU64, Ordering, fence, zeros};
+use super::sync::{Arc, AtomicU64, Ordering, Words, fence, zeros};
 use crate::backend::Record;
 
 /// Slots of a bucket.
@@ -51,23 +51,21 @@ pub(super) struct Shape {
 struct Padded(AtomicU64);
 
 struct Shared {
-    words: Box<[AtomicU64]>,
+    words: Words,
     /// The number of words, rounded up to a power of two.
     span: u64,
-    slots: Box<[AtomicU64]>,
-    /// The first slot that begins a cache line.
-    first_slot: usize,
+    slots: Words,
     bucket_count: usize,
     oldest: AtomicU64,
     /// Slots that readers have found, in a ring; 0 for none.
-    samples: Box<[AtomicU64]>,
+    samples: Words,
     sampled_count: Padded,
 }
 
 impl Shared {
     #[inline]
     fn bucket_at(&self, index: usize) -> &[AtomicU64] {
-        &self.slots[self.first_slot + index * WAYS..][..WAYS]
+        &self.slots[index * WAYS..][..WAYS]
     }
 
     /// The bucket and the tag of a token. Its highest bits are no hash.
@@ -119,16 +117,10 @@ impl ReadIndex {
         position: u64,
     ) -> Self {
         assert!(bucket_count <= 1 << 28, "the sweep goes round before positions repeat");
-        let slots = zeros((bucket_count + 1) * WAYS);
         let shared = Shared {
             words: zeros(word_count),
             span: word_count.next_power_of_two() as u64,
-            first_slot: if bucket_count > 1 {
-                (slots.as_ptr().addr() / WORD_BYTES).wrapping_neg() % WAYS
-            } else {
-                0
-            },
-            slots,
+            slots: zeros(bucket_count * WAYS),
             bucket_count,
             oldest: AtomicU64::new(position),
             samples: zeros(sample_count),

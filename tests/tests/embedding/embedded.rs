@@ -223,7 +223,7 @@ fn call_keeps_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
     let store = engine.handle().blocking();
     let hurried = store.with_timeout(Duration::from_millis(20));
-    assert_eq!(hurried.set("key", "first"), Ok(()));
+    assert_eq!(store.set("key", "first"), Ok(()));
 
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (began, begun) = std::sync::mpsc::channel();
@@ -234,14 +234,14 @@ fn call_keeps_its_timeout() {
         };
         let held = scope.spawn(|| store.run_on("key", hold));
         begun.recv().expect("the core holds still");
-        let (read, write) = (hurried.get("key"), hurried.set("key", "second"));
+        let (read, write) = (hurried.get("never read"), hurried.set("key", "second"));
         assert_eq!(read, Err(Error::TimedOut { outcome: Outcome::NotApplied }));
         assert_eq!(write, Err(Error::TimedOut { outcome: Outcome::Unknown }));
         release.send(()).expect("the core waits for it");
         assert_eq!(held.join().expect("it was lent a shard"), Ok(Ok(())));
     });
-    // This write came before.
-    assert_eq!(store.get("key"), Ok(Some(b"second".to_vec())));
+    // The core runs the write that timed out before a later one.
+    assert_eq!(store.take("key"), Ok(Some(b"second".to_vec())));
 }
 
 /// Every call after the end fails with an error that says so.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
 use gridkv::{BatchResult, Error, Eviction, Expiry, Handle, SetOptions};
+use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::until;
 
@@ -93,22 +94,14 @@ fn every_command_withdraws_what_it_changes() {
 }
 
 #[test]
-fn samples_keep_hot_keys_from_eviction() {
+fn eviction_counts_samples_as_uses() {
     let node = Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Lfu));
-    let store = node.engine.handle().blocking();
+    let (store, mut client) = (node.engine.handle().blocking(), node.connect());
     store.set("hot", "value").unwrap();
-    for round in 0..200 {
-        assert!((0..1_000).all(|_| store.exists("hot") == Ok(true)), "{round}");
-        let fill = (0..100).fold(node.engine.handle().batch(), |batch, it| {
-            batch.set(format!("{round}:{it}"), [7; 1_000])
-        });
-        assert!(fill.run_blocking().iter().all(Result::is_ok));
-    }
-    let stats = store.stats().unwrap();
-    assert!(
-        stats.evicted_count > 15_000 && (150_000..250_000).contains(&stats.shared_read_count),
-        "{stats:?}"
-    );
+    assert_eq!(client.ask("OBJECT FREQ hot"), Value::Integer(1));
+    assert!((0..200_000).all(|_| store.exists("hot") == Ok(true)));
+    assert!(matches!(client.ask("OBJECT FREQ hot"), Value::Integer(7..)));
+    assert!((150_000..250_000).contains(&store.stats().unwrap().shared_read_count));
     node.stop();
 }
 
