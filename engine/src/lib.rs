@@ -1,8 +1,9 @@
 //! GridKV: a key-value store with a thread per core and nothing shared, on io_uring.
 //!
 //! This crate is the store as a library, and the program `gridkv`, which any Redis client can talk
-//! to. Each core owns a range of the keys' tokens, with its own records, sockets and timers. A call
-//! from outside is posted to the core that owns the key.
+//! to. Each core owns a range of the keys' tokens, with its own records, sockets and timers. A read
+//! is answered in the calling thread if it can be ([`Handle::get`]); other calls are posted to the core that owns the key.
+//! Where io_uring is refused, as in most containers, the cores use `epoll` ([`RuntimeKind`]).
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -25,6 +26,9 @@
 //! | write several keys as one | [`Handle::transaction`], [`Shard::transaction`] |
 //! | run the service's own tasks beside the data | [`Handle::spawn_on`], [`Builder::service`], [`Local`] |
 //! | make a thread of the service a core | [`Builder::open_local`], [`LocalCore`] |
+//! | read, change and write in one step | [`Handle::update_with`] |
+//! | store its own types | [`Handle::typed`], [`Codec`], [`Handle::get_ref`] |
+//! | use it as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
 //! | walk over keys | [`Handle::keys`], [`Handle::scan`] |
 //! | follow changes | [`Handle::changes`], [`Builder::change_log`] |
 //! | observe its state | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
