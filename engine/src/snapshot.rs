@@ -34,7 +34,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv_cluster::{Slot, Timestamp, WallTime};
+use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 use gridkv_core::shards::{Shards, roll_logs};
@@ -331,8 +331,16 @@ impl Leader {
         }
     }
 
+    /// The version of the last flush of this node's cluster.
+    fn cleared(&self) -> Result<Version, SnapshotError> {
+        if !self.handle.is_replicated() {
+            return Ok(Version::ZERO);
+        }
+        Ok(block_on(self.handle.cluster_state())?.topology.cleared())
+    }
+
     /// The part of a cluster's keys that this node has.
-    fn part(&self) -> Result<Option<Part>, SnapshotError> {
+    fn part(&self, cleared: Version) -> Result<Option<Part>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
         }
@@ -352,12 +360,14 @@ impl Leader {
             }
         }
         let members = cluster_state.topology.members.iter().map(|it| it.name.to_string()).collect();
-        Ok(Some(Part { member: member.name.to_string(), members, slots }))
+        Ok(Some(Part { member: member.name.to_string(), members, slots, cleared }))
     }
 
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
         let mut pins = Pins { handle: &self.handle, cores: Vec::new() };
         let latest = pins.pin()?;
+        // The record of a later flush stays in the pinned files.
+        let cleared = self.cleared()?;
         let own_cut = Timestamp::last_of(wall_time().max(latest.wall()));
         let cut = self.cut.unwrap_or(own_cut);
         if latest > cut {
@@ -385,7 +395,7 @@ impl Leader {
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
-        let part = self.part()?;
+        let part = self.part(cleared)?;
         let token_key = self.handle.node().token_keys.current();
         let contents =
             Contents { name: &self.name, cut, created_ms, files: &files, token_key, part };

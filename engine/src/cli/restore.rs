@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{ArgAction, ArgMatches, Command};
-use gridkv::{Config, Timestamp};
+use gridkv::Config;
 use gridkv_cluster::TokenKey;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{Directory, New, Part};
 use gridkv_storage::disk::probe;
-use gridkv_storage::file::{Restored, restore};
+use gridkv_storage::file::{Restored, Window, restore};
 
 use super::{describe, flag, human, required, say};
 
@@ -61,7 +61,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 /// A snapshot, or those of several members of a cluster, taken together.
 struct Source {
     snapshots: Vec<Directory>,
-    cut: Timestamp,
+    window: Window,
 }
 
 impl Source {
@@ -85,7 +85,8 @@ impl Source {
         if !gaps.members.is_empty() {
             say(&gaps.to_string());
         }
-        Ok(Self { snapshots: opened.into_iter().map(|(snapshot, _)| snapshot).collect(), cut })
+        let window = Window::of(opened.iter().map(|(_, note)| note)).expect("--from is required");
+        Ok(Self { snapshots: opened.into_iter().map(|(snapshot, _)| snapshot).collect(), window })
     }
 }
 
@@ -188,7 +189,7 @@ fn fill(source: &Source, partial: &Path, new: &New) -> Result<Restored, String> 
     let directory = Directory::create(partial, new).map_err(|error| describe(&error))?;
     let unwritable = |error| format!("cannot write to {}: {error}", partial.display());
     let method = probe(partial).map_err(unwritable)?.method;
-    restore(&source.snapshots, source.cut, &directory, method).map_err(|error| describe(&error))
+    restore(&source.snapshots, source.window, &directory, method).map_err(|error| describe(&error))
 }
 
 /// The temporary name of the directory.

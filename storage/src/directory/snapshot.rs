@@ -13,6 +13,7 @@
 //! member = "n1"
 //! members = ["n1", "n2", "n3"]
 //! slots = [[0, 16383]]
+//! cleared = ["019a1b2c3d000001", 2]  the last FLUSHALL
 //! [[shards]]
 //! files = [{ name = "0000000001.log", bytes = 67108864 }]
 //! # xxh3 = 0123456789abcdef
@@ -31,7 +32,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use gridkv_cluster::{Timestamp, TokenKey};
+use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -115,6 +116,26 @@ pub struct Part {
     pub members: Vec<String>,
     /// First and last number of each run of slots that the member has copies of.
     pub slots: Vec<(u16, u16)>,
+    /// Version of the last flush that the member knew when the snapshot began.
+    #[serde(default, with = "version")]
+    pub cleared: Version,
+}
+
+/// A version as its timestamp and the number of its node.
+mod version {
+    use gridkv_cluster::{NodeId, Timestamp, Version};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Hex;
+
+    pub(super) fn serialize<S: Serializer>(version: &Version, to: S) -> Result<S::Ok, S::Error> {
+        (Hex(version.timestamp.0), version.node.0).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Version, D::Error> {
+        let (Hex(timestamp), node) = Deserialize::deserialize(from)?;
+        Ok(Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
+    }
 }
 
 /// Description of a snapshot that was taken or opened.

@@ -2,7 +2,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use gridkv_cluster::Timestamp;
+use gridkv_cluster::{NodeId, Timestamp, Version};
 use tempfile::TempDir;
 
 use super::*;
@@ -282,6 +282,7 @@ fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a
         files,
         token_key: &TOKEN_KEY,
         part: Some(Part {
+            cleared: Version { timestamp: Timestamp(u64::MAX), node: NodeId(2) },
             member: "n1".to_owned(),
             members: vec!["n1".to_owned(), "n2".to_owned()],
             slots: vec![(0, 99), (200, 16_383)],

@@ -76,7 +76,7 @@ use self::format::{Kind, record_bytes};
 use self::index::{Ident, Index, Indexed, Place};
 use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
-    OfflineError, Restored, ShardCopy, ShardReport, check_shard, read_copies, restore,
+    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, read_copies, restore,
 };
 use self::reads::Reads;
 pub use self::recover::{Damage, Recovered};

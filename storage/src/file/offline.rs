@@ -23,7 +23,7 @@ use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Replicable as _,
     Tombstones,
 };
-use crate::directory::Directory;
+use crate::directory::{Directory, SnapshotNote};
 use crate::disk::{BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedRoom, SyncMethod};
 
 /// Size of the cache in bytes, which is not needed without clients.
@@ -316,7 +316,40 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// Fills a new directory with the combined records of its sources up to the timestamp `cut`: one
+/// The versions that a restore takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Window {
+    cleared: Version,
+    cut: Timestamp,
+}
+
+impl Window {
+    /// All versions up to the timestamp `cut`.
+    #[must_use]
+    pub const fn up_to(cut: Timestamp) -> Self {
+        Self { cleared: Version::ZERO, cut }
+    }
+
+    /// Leaves out the versions that a flush has removed, unless it came after the cut.
+    ///
+    /// The logs alone do not tell: a member that has not heard of the flush still has old records, while the others
+    /// drop their record of it once nothing older is left in their files.
+    #[must_use]
+    pub fn after_flush(self, cleared: Version) -> Self {
+        let is_before = cleared.timestamp <= self.cut;
+        if is_before { Self { cleared: self.cleared.max(cleared), ..self } } else { self }
+    }
+
+    /// The window of snapshots that were taken together; `None` without any.
+    pub fn of<'n>(notes: impl IntoIterator<Item = &'n SnapshotNote>) -> Option<Self> {
+        notes.into_iter().fold(None, |window, note| {
+            let cleared = note.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
+            Some(window.unwrap_or_else(|| Self::up_to(note.cut)).after_flush(cleared))
+        })
+    }
+}
+
+/// Fills a new directory with the combined records of its sources within a window: one
 /// directory, or those of the members of a cluster, some of which may lack records that others
 /// have. The number of shards may differ.
 ///
@@ -325,7 +358,7 @@ impl<D: Disk> FileStorage<D> {
 /// [`OfflineError`]; the new directory cannot be used then.
 pub fn restore(
     from: &[Directory],
-    cut: Timestamp,
+    window: Window,
     to: &Directory,
     method: SyncMethod,
 ) -> Result<Restored, OfflineError> {
@@ -335,9 +368,9 @@ pub fn restore(
     let source = Source {
         shard_count: shards.len(),
         are_copies: from.len() > 1,
-        view: &|number| view(shards[number].0, shards[number].1, cut),
+        view: &|number| view(shards[number].0, shards[number].1, window.cut),
     };
-    let (mut restored, promised) = source.visit(cut, &mut |mutation| targets.write(mutation))?;
+    let (mut restored, promised) = source.visit(window, &mut |mutation| targets.write(mutation))?;
     (restored.key_count, restored.payload_bytes) = targets.totals();
     targets.close(promised)?;
     Ok(restored)
@@ -354,7 +387,7 @@ pub struct ShardCopy<D> {
     pub options: Options,
 }
 
-/// Visits the records that copies of the logs of a cluster's members have together up to the timestamp `cut`: those
+/// Visits the records that copies of the logs of a cluster's members have together within a window: those
 /// that [`restore`] writes. Of a key that several of them have, each one's record is visited.
 ///
 /// # Errors
@@ -362,17 +395,17 @@ pub struct ShardCopy<D> {
 /// [`OfflineError`], when a copy cannot be read.
 pub fn read_copies<D: Disk + Clone>(
     copies: &[ShardCopy<D>],
-    cut: Timestamp,
+    window: Window,
     visit: &mut dyn FnMut(&Mutation<'_>),
 ) -> Result<Restored, OfflineError> {
     let view = |number: usize| {
         let ShardCopy { disk, setup, options } = &copies[number];
-        let extent = Extent { cut, is_offline: true };
+        let extent = Extent { cut: window.cut, is_offline: true };
         FileStorage::view(disk.clone(), setup.clone(), options, extent)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
     let source = Source { shard_count: copies.len(), are_copies: true, view: &view };
-    let (restored, _) = source.visit(cut, &mut |mutation| {
+    let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
     })?;
@@ -393,12 +426,12 @@ impl<D: Disk> Source<'_, D> {
     /// highest version that a shard has promised.
     fn visit(
         &self,
-        cut: Timestamp,
+        Window { cleared, cut }: Window,
         visit: &mut dyn FnMut(&Mutation<'_>) -> Result<(), OfflineError>,
     ) -> Result<(Restored, Version), OfflineError> {
         let mut restored = Restored::default();
         let mut promised = Version::ZERO;
-        let mut deleted = Deleted::default();
+        let mut deleted = Deleted { keys: BTreeMap::new(), cleared };
         for number in (0..self.shard_count).filter(|_| self.are_copies) {
             let (mut store, _) = (self.view)(number)?;
             for file in store.file_numbers() {
@@ -426,7 +459,7 @@ impl<D: Disk> Source<'_, D> {
 }
 
 /// Keys deleted in one source: another one may have an older value.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Deleted {
     keys: BTreeMap<Box<[u8]>, Version>,
     /// Version up to which everything was removed.

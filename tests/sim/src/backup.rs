@@ -10,7 +10,7 @@ use gridkv_cluster::{Instant, Timestamp, Version, WallTime};
 use gridkv_storage::Durability;
 use gridkv_storage::backend::LogPosition;
 use gridkv_storage::disk::{Disk, Faults, SimulatedDisk};
-use gridkv_storage::file::{ShardCopy, read_copies};
+use gridkv_storage::file::{ShardCopy, Window, read_copies};
 
 use super::event::Event;
 use super::options::Backend;
@@ -37,6 +37,7 @@ pub(super) struct Backup {
     pub(super) ended: Instant,
     /// Highest timestamp of a write that is in it.
     pub(super) cut: Timestamp,
+    window: Window,
     /// The number of each node's process.
     runs: Vec<u64>,
     parts: Vec<Part>,
@@ -58,7 +59,7 @@ impl Backup {
     /// The records that a restore from all nodes would have, by key.
     pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
-        let restored = read_copies(&self.copies, self.cut, &mut |mutation| {
+        let restored = read_copies(&self.copies, self.window, &mut |mutation| {
             let value = mutation.value.expect("only values are restored").to_vec();
             let has_ended = mutation.expires_at.is_some_and(|at| at <= self.cut.wall());
             let known = records.entry(mutation.key.to_vec()).or_default();
@@ -101,7 +102,10 @@ impl World {
             let process = node.process.as_mut().expect("it was looked at");
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
         }
+        let flushes = self.running().filter_map(|(_, process)| Some(process.topology()?.cleared()));
+        let window = flushes.fold(Window::up_to(cut), Window::after_flush);
         self.backups.under_way = Some(Backup {
+            window,
             begun: self.now,
             ended: self.now,
             cut,

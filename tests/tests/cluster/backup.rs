@@ -1,5 +1,6 @@
 //! Snapshots of whole clusters, and data directories that are made from them.
 
+use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -120,6 +121,22 @@ fn members_snapshot_has_all_its_copies() {
             }
         }
     }
+}
+
+/// A member that has not heard of the flush would bring its keys back.
+#[test]
+fn members_snapshot_names_the_last_flush() {
+    let mut cluster = Cluster::start(2, &Spec::file());
+    let cleared = |cluster: &mut Cluster, name| {
+        let paths = paths_of(&snapshot(cluster, name));
+        let (_, note) = Directory::open_snapshot(paths[1].as_ref()).unwrap();
+        note.part.expect("it is of a member").cleared
+    };
+    let before = cleared(&mut cluster, "before");
+    let mut client = cluster.members[1].connect();
+    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.ask("FLUSHALL"), ok());
+    assert!(cleared(&mut cluster, "after") > before);
 }
 
 /// Removing everything is a record without a key, and so is a promise.

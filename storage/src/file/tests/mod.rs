@@ -10,6 +10,7 @@ mod fuzz;
 mod kit;
 mod leaving;
 mod promises;
+mod restores;
 mod scrub;
 mod shortage;
 mod tombstones;

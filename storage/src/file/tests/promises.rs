@@ -4,7 +4,7 @@ use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 use crate::directory::{Directory, New};
 use crate::disk::{IoPort, SyncMethod};
-use crate::file::restore;
+use crate::file::{Window, restore};
 
 const PROMISED: Version = contract::version(u64::MAX >> 1);
 
@@ -87,7 +87,7 @@ fn snapshot_carries_the_latest_promise() {
     }
 }
 
-fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
+pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
     let disk = DirectDisk::open(&directory.shard(index), IoPort::new(), SyncMethod::Dsync).unwrap();
     let range = ShardRange::new(index, directory.shard_count());
     let token_key = directory.token_key();
@@ -110,7 +110,7 @@ fn restored_directory_keeps_the_promises_of_all_shards() {
         store.close();
     }
     let cut = gridkv_cluster::Timestamp(1);
-    restore(&[from], cut, &to, SyncMethod::Dsync).unwrap();
+    restore(&[from], Window::up_to(cut), &to, SyncMethod::Dsync).unwrap();
     for index in 0..3 {
         assert_eq!(open_shard(&to, index).promised(), PROMISED);
     }

@@ -11,7 +11,7 @@ use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_core::transaction::Watch;
 use gridkv_core::walk;
-use gridkv_storage::file::read_copies;
+use gridkv_storage::file::{Window, read_copies};
 
 use super::connection::Connection;
 use super::history::{Action, List, Verdict};
@@ -372,7 +372,7 @@ impl Connection {
         let mut records = BTreeMap::new();
         // One by one, since they are no copies of each other.
         for shard in copies.chunks(1) {
-            let restored = read_copies(shard, cut, &mut |mutation| {
+            let restored = read_copies(shard, Window::up_to(cut), &mut |mutation| {
                 if mutation.expires_at.is_none_or(|at| at > cut.wall()) {
                     records
                         .insert(mutation.key.to_vec(), mutation.value.unwrap_or_default().to_vec());
