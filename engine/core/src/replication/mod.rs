@@ -646,7 +646,7 @@ impl Replication {
 
     fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
         if AntiEntropy::is_its(reply.request) {
-            let is_in_time = self.coordinator.clock_trouble(now).is_none();
+            let is_in_time = self.coordinator.is_in_time(now);
             return self.anti_entropy.on_merged(now, reply, is_in_time);
         }
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
