@@ -653,3 +653,22 @@ fn minority_keeps_trying_its_seeds() {
     }
     assert_eq!([11, 12, 13, 14, 15].map(|it| net.state(it).alive.len()), [5; 5]);
 }
+
+/// A topology is reported once, with the address at which its owner was then (seed 0x83933).
+#[test]
+fn newcomer_follows_a_first_node_that_moves() {
+    let mut net = Net::default();
+    net.start(1, 1, None);
+    net.run(Duration::from_secs(3));
+    let epoch = Epoch(net.state(1).topology.epoch);
+    let kept = net.nodes.remove(&address(1)).unwrap().kept;
+    net.start(2, 1, None);
+    net.handle(address(2), Input::Heard(address(1), epoch));
+    let now = net.now();
+    let newcomer = &mut net.nodes.get_mut(&address(2)).unwrap().member;
+    // Its failure detection reports no later epoch from here on.
+    newcomer.tell_swim(now, swim::Input::Topology { epoch: u64::MAX >> 1, member_count: 0 });
+    net.start_at(address(11), 1_001, 1, 1, kept, vec![address(2)]);
+    net.run(Duration::from_secs(10));
+    assert_eq!(net.state(11).topology.members.len(), 2);
+}

@@ -139,13 +139,17 @@ impl Member {
     }
 
     fn present_topology(&mut self) -> Option<Arc<Topology>> {
-        let agreed = self.agreed.as_ref()?;
+        let others = self.whereabouts.processes.iter().map(|(id, (_, address))| (*id, *address));
+        let Some(agreed) = &self.agreed else {
+            // Any of them may have the first topology.
+            self.agreement.set_moved(others.collect());
+            return None;
+        };
         let present = self.whereabouts.apply(agreed, &self.agreement.own().member);
         let pairs = agreed.members.iter().zip(&present.members);
         let moved = pairs.filter(|(agreed, present)| agreed.address != present.address);
         let moved = moved.map(|(_, present)| (present.id(), present.address));
         // A newcomer may move while the members agree on it, and has a vote on that.
-        let others = self.whereabouts.processes.iter().map(|(id, (_, address))| (*id, *address));
         let newcomers = others.filter(|(id, _)| agreed.member(*id).is_none());
         let moved = moved.chain(newcomers).collect();
         let topology = if present == **agreed { Arc::clone(agreed) } else { Arc::new(present) };

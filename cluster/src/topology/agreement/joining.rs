@@ -6,9 +6,7 @@ use std::net::SocketAddr;
 use super::news::{News, Stamp};
 use super::proposing::ChangeOptions;
 use super::request::{Answer, Request};
-use super::{
-    ASK, Agreement, AgreementOutput, ChangeRequest, LISTEN, LOOK_COUNT, Survey, Via, first_topology,
-};
+use super::{ASK, Agreement, AgreementOutput, ChangeRequest, LISTEN, LOOK_COUNT, Own, Survey, Via};
 use crate::model::{MemberId, Timestamp};
 use crate::time::Instant;
 use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
@@ -154,7 +152,7 @@ impl Agreement {
         if known.is_empty() && self.kept.current.is_some() {
             others.push(own.address);
         }
-        if let Some(address) = others.get(self.asked_count % others.len().max(1)) {
+        if let Some(address) = others.get(self.join_count % others.len().max(1)) {
             let current = self.kept.current.as_ref();
             let cluster = current.map_or(0, |current| current.cluster);
             // A former member sends its old number, since it may have been removed.
@@ -165,7 +163,7 @@ impl Agreement {
             let request = Request::Join { member, cluster, is_empty, replaces };
             self.outputs.push_back(AgreementOutput::Ask(*address, request));
         }
-        self.asked_count += 1;
+        self.join_count += 1;
         self.ask_at = Some(now + ASK);
     }
 
@@ -181,10 +179,10 @@ impl Agreement {
             members.map(|member| self.address_of(member)).chain(self.moved.values().copied());
         let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
         others.retain(|address| *address != self.own.member.address);
-        if let Some(address) = others.get(self.asked_count % others.len().max(1)) {
+        if let Some(address) = others.get(self.ask_count % others.len().max(1)) {
             self.outputs.push_back(AgreementOutput::Ask(*address, Request::Ask(self.stamp)));
         }
-        self.asked_count += 1;
+        self.ask_count += 1;
         self.heard = Some((from, epoch, now + ASK));
     }
 
@@ -244,4 +242,11 @@ impl Agreement {
             }
         }
     }
+}
+
+/// The topology of a cluster that this node forms.
+pub(super) fn first_topology(own: &Own, cluster: u64) -> Topology {
+    let member = own.member.clone();
+    let first = Topology::first(cluster, own.token_secret, own.replica_count, member);
+    Topology { copies_min: own.copies_min, ..first }
 }

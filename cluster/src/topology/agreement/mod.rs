@@ -65,7 +65,7 @@ use fastrand::Rng;
 
 use self::acceptor::{Kept, Vote};
 use self::clearing::Clearing;
-use self::joining::JoinClaim;
+use self::joining::{JoinClaim, first_topology};
 use self::news::{History, News, Stamp, Step};
 use self::proposal::{Promise, Proposal};
 use self::proposing::ChangeOptions;
@@ -188,7 +188,9 @@ pub struct Agreement {
     holds: Option<Survey>,
     /// The node that has reported a newer topology, its epoch, and the time of the next request for it.
     heard: Option<(SocketAddr, Epoch, Instant)>,
-    asked_count: usize,
+    /// Requests to join, and requests for a newer topology: each kind goes to all nodes in turn.
+    join_count: usize,
+    ask_count: usize,
     rejected: BTreeMap<MemberId, Refusal>,
     prepares: BTreeMap<Via, (Stamp, Ballot)>,
     outputs: VecDeque<AgreementOutput>,
@@ -244,7 +246,8 @@ impl Agreement {
             new_cluster: cluster,
             holds: None,
             heard: None,
-            asked_count: 0,
+            join_count: 0,
+            ask_count: 0,
             rejected: BTreeMap::new(),
             prepares: BTreeMap::new(),
             outputs,
@@ -685,13 +688,6 @@ impl Agreement {
         assert!(self.prepares.len() <= PREPARE_COUNT_MAX);
         assert!(self.prepares.is_empty() || self.freeze.is_some(), "a surveyed node is frozen");
     }
-}
-
-/// The topology of a cluster that this node forms.
-fn first_topology(own: &Own, cluster: u64) -> Topology {
-    let member = own.member.clone();
-    let first = Topology::first(cluster, own.token_secret, own.replica_count, member);
-    Topology { copies_min: own.copies_min, ..first }
 }
 
 #[cfg(test)]

@@ -183,3 +183,28 @@ fn newcomer_that_has_moved_votes_where_it_is() {
     });
     assert_eq!(asked.collect::<Vec<_>>(), [member(1).address, elsewhere]);
 }
+
+/// Both kinds of requests leave at the same pace, so a shared counter would always name the same seed.
+#[test]
+fn newcomer_asks_each_seed_while_awaiting_news() {
+    let seeds = vec![member(1).address, member(3).address];
+    let own = Own { seeds: seeds.clone(), ..net::own(2) };
+    let (mut now, wall) = (Instant::ZERO, WallTime::EPOCH);
+    let mut agreement = Agreement::new(own, None, 7, 1, now).unwrap();
+    let empty = Survey { is_empty: true, latest: 0 };
+    agreement.handle(now, wall, Input::Surveyed(Via::OWN_SURVEY, empty));
+    agreement.handle(now, wall, Input::Heard(member(9).address, Epoch(1)));
+    now = now + ASK;
+    agreement.handle(now, wall, Input::Timeout);
+    outputs(&mut agreement);
+    let mut asked = BTreeSet::new();
+    for _ in 0..4 {
+        now = now + ASK;
+        agreement.handle(now, wall, Input::Timeout);
+        asked.extend(outputs(&mut agreement).into_iter().filter_map(|output| match output {
+            AgreementOutput::Ask(to, Request::Join { .. }) => Some(to),
+            _ => None,
+        }));
+    }
+    assert_eq!(Vec::from_iter(asked), seeds);
+}
