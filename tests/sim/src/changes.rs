@@ -212,6 +212,18 @@ impl World {
         self.ask_any(change, Some(id));
     }
 
+    /// Restarts the node that was to replace a member as a plain newcomer: the member is removed instead, and a
+    /// replacement of an unknown member is refused (seed 0x7e562).
+    pub(super) fn give_up_replacement(&mut self, id: MemberId) {
+        let is_replaced = |it: &Departure| it.id == id && it.how == How::IsReplaced;
+        let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
+        self.nodes[node].replaces.clear();
+        if self.nodes[node].process.as_ref().is_some_and(|it| it.own().is_none()) {
+            self.stop(node, false);
+            self.start_later(node, 500);
+        }
+    }
+
     /// Notes that nothing is left of a departure.
     fn end_departure(&mut self, departure: Departure) {
         self.departure = None;
@@ -229,6 +241,10 @@ impl World {
         let other = departure.beside.unwrap_or(any);
         let own = self.nodes[other].process.as_ref().and_then(Process::own);
         if !self.options.is_within_promise || other == node || own.is_none() || is_rare {
+            return;
+        }
+        // The nodes of a majority that is tried must stay members (seed 0x861d4).
+        if self.majority.contains(&other) {
             return;
         }
         let mistaken = Mistaken { node: other, id: self.nodes[other].id(other), own };

@@ -106,6 +106,7 @@ impl World {
             let process = self.nodes[at].process.as_mut().expect("it runs");
             process.order(now, Change::Remove(id.0), accepts_loss);
             self.turn(at);
+            self.give_up_replacement(id);
         }
     }
 

@@ -43,7 +43,10 @@ impl World {
         let mut stores = match open_stores(options, it, options.layouts[node].shards, now.wall) {
             Ok(stores) => stores,
             // Another attempt follows later.
-            Err(_) if it.disks.iter().any(|it| it.faults() != DiskFaults::NONE) => {
+            Err(error) if it.disks.iter().any(|it| it.faults() != DiskFaults::NONE) => {
+                self.trace.say(self.now, || format!("n{node} cannot start: {error}"));
+                // The process ends, and with it the writes that it has begun (seed 0x7e1ef).
+                it.disks.iter().for_each(SimulatedDisk::kill);
                 self.report.count("starts that a disk has refused");
                 return self.start_later(node, 3_000);
             }

@@ -30,6 +30,7 @@ impl World {
         }
         let count = self.options.node_count;
         let chosen: Vec<usize> = (0..count).filter(|node| !others.contains(node)).collect();
+        self.majority.clone_from(&chosen);
         chosen.iter().for_each(|node| self.mend(*node));
         self.go_on();
         // Nodes that were started while they were cut off look for the others now and then. Real ones also hear of them by
@@ -62,6 +63,7 @@ impl World {
             self.attempt((&chosen, TRY_COUNT), key, Kind::Write, Level::Quorum);
             self.attempt((&chosen, TRY_COUNT), key, Kind::Append, Level::Linearizable);
         }
+        self.majority.clear();
         let took = self.now.saturating_since(started);
         self.report.count("majorities that were tried");
         self.report.raise("most ms that a majority took", took.as_millis() as u64);

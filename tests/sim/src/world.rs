@@ -124,6 +124,8 @@ pub(super) struct World {
     pub(super) backups: Backups,
     /// The departure under way.
     pub(super) departure: Option<Departure>,
+    /// The nodes that are being tested without the others.
+    pub(super) majority: Vec<usize>,
     pub(super) loss_tracker: LossTracker,
     pub(super) watch: Watch,
     pub(super) report: Report,
@@ -147,6 +149,7 @@ impl World {
             trouble: Trouble::new(&options),
             backups: Backups::default(),
             departure: None,
+            majority: Vec::new(),
             loss_tracker: LossTracker::default(),
             watch: Watch::default(),
             report: Report::default(),
@@ -265,6 +268,7 @@ impl World {
         match control {
             Control::Exchange(bytes) => {
                 self.trace.note(self.now, [2, to as u64, xxh3_64(bytes)]);
+                self.trace.say(self.now, || format!("n{to} <- n{from} Exchange"));
                 process.on_member(now, member::Input::Exchange { sender, bytes });
             }
             Control::Request(bytes) => {

@@ -15,9 +15,12 @@ use gridkv_sim::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
 
 /// Seeds that have found bugs, with descriptions. A seed leads to other events when the simulator
 /// changes, so each bug also has a unit test beside its machine.
-const FOUND: [(u64, &str); 2] = [
+const FOUND: [(u64, &str); 5] = [
     (0x49d, "who had heard once of a newer topology, and got no answer, never asked again"),
     (0x23c35670, "a node whose disk was full when all keys were removed never served again"),
+    (0x7cd47, "a node that had given out versions far ahead never ended a comparison"),
+    (0x817d6, "a restore brought flushed keys back from a member that had missed the flush"),
+    (0x83933, "newcomers asked for the first topology where its owner had been before"),
 ];
 
 /// Number of seeds that run every time.

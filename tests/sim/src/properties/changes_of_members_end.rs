@@ -14,7 +14,10 @@ pub(super) fn changes_of_members_end(world: &World) -> Result<(), String> {
         let members = topology.members.len();
         let copies = usize::from(topology.replica_count).min(members);
         let is_whole = topology.slots.iter().all(|run| run.present.len() == copies);
-        if members != world.options.node_count || topology.moving_count() > 0 || !is_whole {
+        if members != world.options.node_count {
+            return Err(format!("n{node} knows {members} members"));
+        }
+        if topology.moving_count() > 0 || !is_whole {
             return Err(format!("n{node} waits for {} slots to move", topology.moving_count()));
         }
     }
