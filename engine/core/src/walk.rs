@@ -6,6 +6,7 @@
 use std::str::FromStr;
 
 use gridkv_cluster::Token;
+use gridkv_storage::KeyRange;
 
 use crate::error::Error;
 use crate::shards::Shards;
@@ -76,6 +77,23 @@ pub fn by_token(
         }
     })?;
     Ok((keys, next.or_else(|| shard.range().last().next())))
+}
+
+/// One step over about `budget` keys of a range, in the order of their bytes, in the shard that owns `token`. `None` when
+/// the shard does not keep that order.
+///
+/// # Errors
+///
+/// [`Error::Busy`] when keys have to be read from disk first.
+pub fn by_key(
+    shards: &mut Shards,
+    token: Token,
+    range: &KeyRange,
+    budget: usize,
+) -> Result<Option<WalkStep<Vec<u8>>>, Error> {
+    let mut keys = Vec::new();
+    let next = shards.of(token).walk_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
+    Ok(next.map(|next| (keys, next)))
 }
 
 /// A step returns no more keys once it has this many bytes of them.

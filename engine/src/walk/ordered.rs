@@ -37,12 +37,7 @@ pub(crate) async fn step_own(
     for shard in 0..layout.shard_count {
         let first = ShardRange::new(shard, layout.shard_count).first();
         let range = range.clone();
-        let work = move |shards: &mut Shards| {
-            let mut keys = Vec::new();
-            let visit = &mut |key: &[u8]| keys.push(key.to_vec());
-            let next = shards.of(first).walk_range(&range, budget, visit)?;
-            Ok(next.map(|next| (keys, next)))
-        };
+        let work = move |shards: &mut Shards| walk::by_key(shards, first, &range, budget);
         answers.push(start_step(handle, layout.core_of(first), work).await?);
     }
     let mut steps = Vec::with_capacity(answers.len());

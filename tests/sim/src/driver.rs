@@ -227,7 +227,7 @@ impl Core {
             replication,
         };
         let mut core = machine::Core::new(setup);
-        let shared_reads = SharedReads::open(&mut core);
+        let shared_reads = SharedReads::open(&mut core, false);
         Self { core, shared_reads, ended: Ended::default(), effects: VecDeque::new() }
     }
 

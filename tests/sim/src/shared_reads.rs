@@ -8,7 +8,7 @@ use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;
 use gridkv_core::views::ViewOptions;
 use gridkv_storage::read_index::{Hit, IndexReader, read_index};
-use gridkv_storage::{Accepted, Lookup};
+use gridkv_storage::{Accepted, Lookup, ReadError};
 
 /// The read indexes of one core.
 pub(crate) struct SharedReads {
@@ -19,12 +19,15 @@ pub(crate) struct SharedReads {
 }
 
 impl SharedReads {
-    pub(crate) fn open(core: &mut Core) -> Self {
+    /// Opens the views of a core whose stores were just opened. With `is_ordered` they keep the order of keys, too.
+    pub(crate) fn open(core: &mut Core, is_ordered: bool) -> Self {
         let mut readers = BTreeMap::new();
         for shard in core.shards.iter_mut() {
             let index = read_index(0);
             readers.insert(shard.index(), index.reader());
-            shard.open_views(ViewOptions { read_index: Some(index), ..ViewOptions::default() });
+            shard.open_views(ViewOptions { read_index: Some(index), is_ordered, listener: None });
+            // A simulated disk goes on whenever its store looks at it.
+            shard.load_keys(|| Ok::<_, ReadError>(())).expect("a store that opens can be read");
         }
         Self { readers, keys: Vec::new(), step_count: 0 }
     }

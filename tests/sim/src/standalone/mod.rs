@@ -92,6 +92,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
         "aborts by WATCH",
         "evictions",
         "shared reads",
+        "walks over ranges",
     ];
     let errors = ["errors: DISKFULL", "errors: MISCONF", "errors: UNKNOWN"];
     let checks = [

@@ -48,6 +48,8 @@ pub(super) struct NodeOptions {
     mail_count_max: usize,
     /// What timed work takes, so that transactions pause.
     clock_step: Duration,
+    /// Whether shards keep the order of their keys, for walks over ranges.
+    pub(super) is_ordered: bool,
 }
 
 impl NodeOptions {
@@ -69,6 +71,7 @@ impl NodeOptions {
             cache_bytes_max: [0, 4 << 10, 1 << 20][rng.usize(..3)],
             mail_count_max: [1, 1_000][rng.usize(..2)],
             clock_step: Duration::from_micros([0, 500][rng.usize(..2)]),
+            is_ordered: rng.u8(..3) == 0,
         }
     }
 }
@@ -160,7 +163,8 @@ impl Node {
             }))
         };
         self.cores = (0..layout.core_count).map(core).collect();
-        self.shared_reads = self.cores.iter_mut().flatten().map(SharedReads::open).collect();
+        let open_views = |core| SharedReads::open(core, self.options.is_ordered);
+        self.shared_reads = self.cores.iter_mut().flatten().map(open_views).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.letters = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::{Timestamp, Token};
+use gridkv_cluster::{ShardRange, Timestamp, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, Copies, JobHeader};
@@ -11,6 +11,7 @@ use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_core::transaction::Watch;
 use gridkv_core::walk;
+use gridkv_storage::KeyRange;
 use gridkv_storage::file::{Window, read_copies};
 
 use super::connection::Connection;
@@ -20,6 +21,9 @@ use crate::{store, token_of};
 
 /// Operations of one client.
 const OPERATION_COUNT: usize = 25;
+
+/// Prefix of the keys that are written once.
+const FILLER: &str = "filler-";
 
 // With tabs, since spaces end the words of a line.
 const APPEND_ALL: &str =
@@ -32,7 +36,7 @@ fn group(number: usize) -> Vec<String> {
 
 /// A key that is written once.
 pub(super) fn filler(number: usize) -> String {
-    format!("filler-{number}")
+    format!("{FILLER}{number}")
 }
 
 pub(super) fn filler_value(number: usize) -> String {
@@ -306,22 +310,57 @@ impl Connection {
         }
     }
 
-    /// The steps of `SCAN` and `KEYS`.
+    /// Walks over the keys that are written once.
     pub(super) async fn walk(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
+        let is_ordered = self.node().options.is_ordered;
+        let budget = [10, 256][self.draw(2)];
+        let keys = if is_ordered && self.draw(2) == 0 {
+            self.walk_range(budget).await
+        } else {
+            self.walk_tokens(budget).await
+        };
+        let Ok(keys) = keys else { return };
         let mut counts = vec![0; self.node().options.filler_count];
-        let (mut next, budget) = (Some(Token::MIN), [10, 256][self.draw(2)]);
+        keys.iter().for_each(|key| counts[list_of(&key[FILLER.len()..])[0]] += 1);
+        self.node().history.found(number, Action::Walk(counts));
+    }
+
+    /// The steps of `SCAN` and `KEYS`.
+    async fn walk_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
+        let (mut all, mut next) = (Vec::new(), Some(Token::MIN));
         while let Some(from) = next {
             let (job, answer) = job::step(move |shards| {
-                walk::by_token(shards, from, budget, |key| key.starts_with(b"filler-"))
+                walk::by_token(shards, from, budget, |key| key.starts_with(FILLER.as_bytes()))
             });
-            let Ok((keys, after)) = self.call(self.core_of(from), job, answer).await else {
-                return;
-            };
-            keys.iter().for_each(|key| counts[list_of(&key["filler-".len()..])[0]] += 1);
+            let (keys, after) = self.call(self.core_of(from), job, answer).await?;
+            all.extend(keys);
             next = after;
         }
-        self.node().history.found(number, Action::Walk(counts));
+        Ok(all)
+    }
+
+    /// The steps of a walk by prefix, in the order of keys.
+    async fn walk_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
+        let (mut all, mut range) = (Vec::new(), KeyRange::of_prefix(FILLER.into()));
+        let shard_count = self.node().options.layout.shard_count;
+        loop {
+            let mut steps = Vec::new();
+            for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
+                let range = range.clone();
+                let (job, answer) =
+                    job::step(move |shards| walk::by_key(shards, first, &range, budget));
+                let step = self.call(self.core_of(first), job, answer).await?;
+                steps.push(step.expect("shards keep the order of keys"));
+            }
+            let (keys, next) = walk::merge(steps);
+            all.extend(keys);
+            let Some(next) = next else { break };
+            range.first = next;
+        }
+        assert!(all.is_sorted(), "a walk over a range is out of order");
+        self.node().report.count("walks over ranges");
+        Ok(all)
     }
 
     fn on_all_shards<T>(&self, work: fn(&mut Shard) -> T) -> Vec<T> {

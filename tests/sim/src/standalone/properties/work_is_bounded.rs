@@ -7,6 +7,8 @@ use crate::standalone::node::Node;
 use crate::standalone::workload::{filler, filler_value};
 use crate::standalone::{SharedNode, serve};
 
+const READ_BY_SCRIPT: &str = "EVAL return\tredis.call('get',KEYS[1]) 1";
+
 /// Reads of disks, lookups in stores, turns, and batches between cores.
 fn costs(node: &Node) -> [u64; 4] {
     let stats =
@@ -23,16 +25,16 @@ fn costs(node: &Node) -> [u64; 4] {
 /// Lets some clients read all keys in one way, at the same time, on a node that does nothing else.
 pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let (options, before) = (node.borrow().options, costs(&node.borrow()));
-    let kind = ["MULTI", "MGET", "walk"][node.borrow_mut().rng.usize(..3)];
+    let kind = ["MULTI", "scripts", "MGET", "walk"][node.borrow_mut().rng.usize(..4)];
     let client_count = node.borrow_mut().rng.usize(1..=2);
     let keys = || (0..options.filler_count).map(filler);
     serve(node, client_count, async |client: Connection| {
         let reply = match kind {
-            "MULTI" => Some(
-                client
-                    .exec(&keys().map(|key| format!("GET {key}")).collect::<Vec<_>>(), Vec::new())
-                    .await,
-            ),
+            "MULTI" | "scripts" => {
+                let read = if kind == "MULTI" { "GET" } else { READ_BY_SCRIPT };
+                let lines: Vec<String> = keys().map(|key| format!("{read} {key}")).collect();
+                Some(client.exec(&lines, Vec::new()).await)
+            }
             "MGET" => {
                 client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" ")), None).await
             }
