@@ -294,7 +294,9 @@ fn serve_allowed(
             let (status, body) = order(&request.target, &service.handle);
             let order = percent_decode_str(request.target.trim_start_matches('/'));
             let order = order.decode_utf8_lossy().escape_debug().to_string();
-            let told = format!("{} has ordered {order}: {}", client.ip(), body.trim_end());
+            let user = access::user_of(request, &service.handle);
+            let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
+            let told = format!("{user}{} has ordered {order}: {}", client.ip(), body.trim_end());
             service.handle.node().events.note(told);
             (status, body)
         }
@@ -362,6 +364,8 @@ struct HttpRequest {
     host: Option<String>,
     /// The web site whose page sends the request.
     origin: Option<String>,
+    /// How the browser says that this site relates to the node: `same-origin`, `cross-site` and others.
+    fetch_site: Option<String>,
 }
 
 impl HttpRequest {
@@ -418,7 +422,9 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
                     Some(String::from_utf8_lossy(found.value).into_owned())
                 };
                 let (host, origin) = (header("host"), header("origin"));
-                return Ok(Some(HttpRequest { method, target, credentials, host, origin }));
+                let fetch_site = header("sec-fetch-site");
+                let request = HttpRequest { method, target, credentials, host, origin, fetch_site };
+                return Ok(Some(request));
             }
             Err(_) => return Ok(None),
         }

@@ -9,7 +9,7 @@
 //! # Web pages
 //!
 //! A browser sends requests for any page to any address, also to ports of its own machine. It names the
-//! page's site in `Origin`, so requests for other sites are refused. A site can also let its own name
+//! page's site in `Origin` and `Sec-Fetch-Site`, so requests for other sites are refused. A site can also let its own name
 //! point to this node (DNS rebinding); then `Host` has that name. Where no password protects the node,
 //! `Host` must therefore be a name that no stranger can own: an IP address, a name without a dot (a
 //! service of Kubernetes or Compose), one below a domain that exists in private networks only, or a name
@@ -52,9 +52,11 @@ pub(super) fn check(
         return Ok(());
     }
     let (node, host) = (handle.node(), request.host.as_deref());
-    if let Some(origin) = &request.origin
-        && origin.split_once("://").map(|(_, site)| site) != host
-    {
+    let is_foreign = |origin: &str| origin.split_once("://").map(|(_, site)| site) != host;
+    // A link on any site may lead to the status page, so only orders are judged by this header.
+    let is_foreign_order = request.method == Method::Post
+        && request.fetch_site.as_deref().is_some_and(|it| !matches!(it, "same-origin" | "none"));
+    if request.origin.as_deref().is_some_and(is_foreign) || is_foreign_order {
         return Err(Refusal::new(403, "a web page of another site may not ask this node\n"));
     }
     let is_open = node.users.are_open();
@@ -70,7 +72,17 @@ pub(super) fn check(
             return Err(Refusal::new(403, text));
         }
     }
-    if node.config.admin_auth.unwrap_or(!is_open) { check_user(request, handle) } else { Ok(()) }
+    if asks_for_users(handle) { check_user(request, handle) } else { Ok(()) }
+}
+
+fn asks_for_users(handle: &Handle) -> bool {
+    handle.node().config.admin_auth.unwrap_or_else(|| !handle.node().users.are_open())
+}
+
+/// The user of a request that has passed [`check`], for the log; `None` where the port checks no passwords.
+pub(super) fn user_of(request: &HttpRequest, handle: &Handle) -> Option<String> {
+    let (name, _) = request.credentials.as_ref().filter(|_| asks_for_users(handle))?;
+    Some(name.escape_ascii().to_string())
 }
 
 /// Whether only clients of this machine are served while no password is needed.

@@ -59,9 +59,26 @@ fn web_pages_of_other_sites_give_no_orders() {
         assert_eq!(status(admin, "GET /status", foreign), "403", "{foreign}");
         assert_eq!(status(admin, "GET /healthz", foreign), "200", "{foreign}");
     }
+    for site in ["cross-site", "same-site"] {
+        let header = format!("Sec-Fetch-Site: {site}\r\n");
+        assert_eq!(status(admin, "POST /drain", &header), "403", "{site}");
+        assert_eq!(status(admin, "GET /", &header), "200", "a link leads to the status page");
+    }
     for own in ["", "Host: gridkv-0:7381\r\n", "Host: localhost\r\nOrigin: http://localhost\r\n"] {
         assert_eq!(status(admin, "GET /metrics", own), "200", "{own}");
     }
+}
+
+#[test]
+fn log_names_the_user_of_an_order() {
+    let mut program = Program::start(&["--password", "secret"]);
+    // `default:secret`
+    let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
+    status(program.admin, "POST /repair", credentials);
+    gridkv_tests::until("the order is logged", || {
+        program.read_log();
+        program.lines.iter().any(|line| line.contains("default at 127.0.0.1 has ordered repair"))
+    });
 }
 
 #[test]
