@@ -140,6 +140,12 @@ impl CoreState {
         self.core.replication.is_some()
     }
 
+    /// Whether the node is to be in a cluster, and is no member of one yet.
+    pub(crate) fn is_joining(&self) -> bool {
+        let replication = self.core.replication.as_ref();
+        replication.is_some_and(|it| it.state().is_none_or(|state| state.own.is_none()))
+    }
+
     /// Access to the shards for a task of the embedding service.
     pub(crate) fn shard_access(&self) -> ShardAccess {
         ShardAccess::new(&self.tasks, self.id, self.core.shards.first())

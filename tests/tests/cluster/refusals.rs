@@ -74,7 +74,7 @@ fn silent_seed_is_retried() {
     let address = cluster.members[0].address.to_string();
     cluster.members[1].wait_for_log(&["a peer cannot be reached", &address]);
     let mut client = cluster.members[1].connect();
-    for request in ["SET key value", "GET key", "DBSIZE"] {
+    for request in ["SET key value", "GET key", "MGET a b", "MSET a 1 b 2", "DEL a b", "DBSIZE"] {
         let error = client.ask_error(request);
         assert!(error.starts_with("LOADING "), "{request}: {error}");
     }

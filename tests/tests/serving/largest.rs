@@ -127,3 +127,19 @@ fn atomic_commands_have_a_bound_on_words() {
     assert_eq!(ask(&["DEL"], 40_000), Value::Integer(0));
     node.stop();
 }
+
+#[test]
+fn transactions_have_a_bound_on_keys() {
+    let node = Node::start(SHAPES[0]);
+    let mut client = node.connect();
+    let many = [&["DEL"][..], &vec!["k"; 99_999]].concat();
+    let replies = client.exec(&[&many, &["INCR", "count"]]);
+    assert_eq!(replies, Some(vec![Value::Integer(0), Value::Integer(1)]));
+    assert_eq!(client.ask("MULTI"), ok());
+    client.call(&many);
+    client.ask("INCR count");
+    assert_eq!(client.ask_error("PING"), "ERR a transaction has at most 100000 requests or keys");
+    assert!(client.ask_error("EXEC").starts_with("EXECABORT "));
+    assert_eq!(client.ask("INCR count"), Value::Integer(2));
+    node.stop();
+}

@@ -29,7 +29,12 @@ pub(crate) struct Multi {
     pub(crate) is_broken: bool,
     /// Counts its memory while it is queued.
     pub(crate) share: Share,
+    /// The keys of its requests; a request without any counts as one.
+    pub(crate) key_count: usize,
 }
+
+/// Largest [`Multi::key_count`]: EXEC sorts the keys in one step, and writes them to a log in another.
+pub(crate) const MULTI_KEY_COUNT_MAX: usize = 100_000;
 
 /// Largest number of keys that a client can watch: EXEC compares them in one step.
 const WATCH_COUNT_MAX: usize = 10_000;
@@ -72,7 +77,12 @@ impl Watches {
 
 impl Multi {
     fn new(owner: &Owner) -> Self {
-        Self { transaction: Transaction::of_multi(), is_broken: false, share: owner.share() }
+        Self {
+            transaction: Transaction::of_multi(),
+            is_broken: false,
+            share: owner.share(),
+            key_count: 0,
+        }
     }
 }
 

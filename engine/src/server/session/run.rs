@@ -4,9 +4,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_cluster::replication::Why;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};
+use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
@@ -273,6 +275,10 @@ impl Session {
             return self.refuse(state, &Failure::Arity(command.name.to_owned()));
         }
         let sequence = match each {
+            // Clients repeat a request after this error, but not after an array of it.
+            Each::Values if state.is_joining() => {
+                return self.refuse(state, &Error::NotApplied { why: Why::NoCluster }.into());
+            }
             Each::Values => {
                 if !self.is_mute() {
                     Reply::new(self.replies.buffer(), protocol).array(key_count);

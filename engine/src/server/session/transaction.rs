@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 use super::Session;
 use crate::runtime::CoreState;
 use crate::server::commands::parse_level;
-use crate::server::commands::transactions::{is_run_within, may_be_queued};
+use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, is_run_within, may_be_queued};
 
 /// Requests of a transaction that runs in steps, each begun when the one before it is answered.
 pub(super) struct Steps {
@@ -124,10 +124,18 @@ impl Session {
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
         if !multi.is_broken {
-            if let Err(who) = multi.share.add(bytes) {
+            multi.key_count += command.keys_of(words).len().max(1);
+            let refusal = match multi.share.add(bytes) {
+                Err(who) => {
+                    Some(format!("ERR too many bytes wait for EXEC for {who} (input_limit)"))
+                }
+                Ok(()) => (multi.key_count > MULTI_KEY_COUNT_MAX).then(|| {
+                    format!("ERR a transaction has at most {MULTI_KEY_COUNT_MAX} requests or keys")
+                }),
+            };
+            if let Some(text) = refusal {
                 multi.transaction = Transaction::of_multi();
                 multi.share = state.owner(&self.client.user).share();
-                let text = format!("ERR too many bytes wait for EXEC for {who} (input_limit)");
                 return self.refuse(state, &Failure::text(text));
             }
             multi.transaction.push(command, named, words);
