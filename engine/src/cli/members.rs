@@ -77,7 +77,7 @@ pub(super) fn commands() -> [Command; 8] {
             .arg(flag(
                 "min-copies",
                 "M",
-                "copies with fewer of which no write is acknowledged [default: as before]",
+                "fewest copies needed to acknowledge a write [default: as before]",
             ))
             .args(admin_flags()),
         Command::new("repair")

@@ -350,3 +350,16 @@ fn key_with_expiry_ends_once_for_all_nodes() {
         }
     }
 }
+
+/// A read counts once, however many replicas answer it.
+#[test]
+fn hits_and_misses_count_in_a_cluster() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut client = cluster.members[0].connect();
+    assert_eq!(client.ask("SET there value"), ok());
+    for key in ["there", "there", "there", "absent", "absent"] {
+        client.call(&["GET", key]);
+    }
+    let mut sum = |name| cluster.members.iter_mut().map(|it| it.metric(name)).sum::<u64>();
+    assert_eq!((sum("gridkv_hits_total"), sum("gridkv_misses_total")), (3, 2));
+}

@@ -104,7 +104,7 @@ fn erased_first_node_acknowledges_nothing() {
 }
 
 #[test]
-fn nor_does_one_that_others_have_given_up() {
+fn erased_first_node_declared_dead_acknowledges_nothing() {
     loses_its_directory(&Spec::memory(), true);
 }
 

@@ -72,5 +72,5 @@ fn nonmember_is_not_ready() {
     }
     let nowhere = cluster.plan(Some(free_address()));
     cluster.members[nowhere].start();
-    wait_until_unready(&mut cluster, nowhere, "not a member of the cluster yet");
+    wait_until_unready(&mut cluster, nowhere, "not a member of the cluster yet: ");
 }

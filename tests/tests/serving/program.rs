@@ -465,3 +465,42 @@ fn errorstats_count_replies_by_code() {
     ];
     assert_eq!(text(&client.ask("INFO errorstats")).lines().collect::<Vec<_>>(), counts);
 }
+
+/// An alert that divides by a missing field never fires.
+#[test]
+fn figures_of_memory_are_there_for_alerts() {
+    let program = Program::start(&[]);
+    let mut client = program.connect();
+    let info = text(&client.ask("INFO memory"));
+    let field = |name: &str| -> u64 {
+        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("no {name} in {info}")).parse().unwrap()
+    };
+    assert!(field("used_memory") <= field("used_memory_peak"));
+    assert!(field("used_memory_peak") < field("total_system_memory"));
+    assert!(text(&client.ask("CLIENT LIST")).contains(" omem="));
+}
+
+/// Cluster clients ask for the keys of such commands, and refuse them otherwise.
+#[test]
+fn commands_with_counted_keys_say_so() {
+    let program = Program::start(&[]);
+    let mut client = program.connect();
+    for (name, is_movable) in [("eval", true), ("msetex", true), ("mset", false)] {
+        client.send(&["COMMAND", "INFO", name]);
+        let reply = String::from_utf8(client.reply_bytes()).unwrap();
+        assert_eq!(reply.contains("movablekeys"), is_movable, "{name}");
+    }
+}
+
+#[test]
+fn config_check_reads_the_file_of_users() {
+    let place = tempfile::tempdir().unwrap();
+    let file = place.path().join("users.acl");
+    let check = || run(command(&["config", "--check", "--acl-file", file.to_str().unwrap()]));
+    std::fs::write(&file, "user app on >word ~* +@all\n").unwrap();
+    assert!(check().status.success());
+    std::fs::write(&file, "user app on >word ~* +@nosuch\n").unwrap();
+    let refused = check();
+    assert!(!refused.status.success() && refused.err.contains("users.acl"), "{refused:?}");
+}
