@@ -50,7 +50,7 @@ pub use self::stats::{Compared, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
 use crate::probe;
-use crate::replication::{Quorums, View};
+use crate::replication::{Quorums, View, Why};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
 use crate::topology::slots::Filled;
@@ -435,15 +435,19 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles the reply to a merge by this core's replica. `is_in_time`: this node's clock is
-    /// right.
-    pub fn on_merged(&mut self, now: Now, reply: Reply, is_in_time: bool) {
+    /// Handles the reply to a merge by this core's replica. `clock_trouble` is the reason why this node gives out no
+    /// versions, if there is one.
+    pub fn on_merged(&mut self, now: Now, reply: Reply, clock_trouble: Option<Why>) {
         if reply.request != self.request {
             return;
         }
         let Some((at, pass)) = &mut self.pass else { return };
         let section = &self.sections[*at];
         let copy_count = section.peers.len() + usize::from(section.is_present);
+        // Versions ahead of a clock that is right are from a time when it was wrong. Most clocks may have been, and have
+        // acknowledged such records: so copies are compared without them, but none is filled (seed 0x7cd47).
+        let is_in_time =
+            clock_trouble.is_none_or(|why| why == Why::VersionsAhead && !self.is_lacking);
         let is_merged = match reply.kind {
             ReplyKind::Written { .. } => true,
             // A clock that was far ahead wrote this record: replicas refuse it until its time

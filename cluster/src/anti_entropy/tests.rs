@@ -89,9 +89,8 @@ struct Cluster {
     /// Members that report possible gaps in their answers.
     behind: Vec<u16>,
     is_told_whole: bool,
-    /// When set, this node's own replica refuses records as too new; the value tells whether its
-    /// clock is right.
-    refuses: Option<bool>,
+    /// When set, this node's own replica refuses records as too new; the value is the trouble of its clock.
+    refuses: Option<Option<Why>>,
     settled: Vec<(u64, Timestamp)>,
     filled: Vec<Filled>,
 }
@@ -167,7 +166,7 @@ impl Cluster {
             AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
                 let reply = Reply { request: ask.request, kind };
-                self.own.on_merged(self.now, reply, self.refuses == Some(true));
+                self.own.on_merged(self.now, reply, self.refuses.flatten());
             }
             AntiEntropyOutput::Merge { ask, record } => {
                 let record = mutation::access(&record).unwrap();
@@ -175,7 +174,7 @@ impl Cluster {
                 let own = self.copies.get_mut(&self.number).unwrap().0.entry(token).or_default();
                 *own = (*own).max(record.version);
                 let kind = ReplyKind::Written { replaced: false };
-                self.own.on_merged(self.now, Reply { request: ask.request, kind }, true);
+                self.own.on_merged(self.now, Reply { request: ask.request, kind }, None);
             }
             AntiEntropyOutput::CaughtUp { .. } => self.is_told_whole = true,
             AntiEntropyOutput::Forget(token, version) => {
@@ -467,15 +466,30 @@ fn filling_takes_over_from_a_lost_filler() {
 /// Seed 0x44abe1: a clock had gone back by an hour, and its node refused the records of all others as too new.
 #[test]
 fn lagging_clock_does_not_fake_catching_up() {
-    for is_clock_right in [true, false] {
+    for clock_trouble in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
         let all = copies(100);
         let three = [Copies::default(), all.clone(), all];
         let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
-        cluster.refuses = Some(is_clock_right);
+        cluster.refuses = Some(clock_trouble);
         for _ in 0..10 {
             cluster.pass_time(SETTLE);
         }
-        assert_eq!(cluster.is_told_whole, is_clock_right);
+        assert_eq!(cluster.is_told_whole, clock_trouble.is_none());
+    }
+}
+
+/// Its clock is right again, and it lacks nothing that it has acknowledged.
+#[test]
+fn versions_ahead_stop_no_routine_comparison() {
+    for (why, does_end) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
+        let all = copies(100);
+        let three = [Copies::default(), all.clone(), all];
+        let mut cluster = Cluster::new(topology(3, 3), &three, Timestamp::ZERO);
+        cluster.refuses = Some(Some(why));
+        for _ in 0..10 {
+            cluster.pass_time(SETTLE);
+        }
+        assert_eq!(cluster.own.stats().failed == 0, does_end, "{why:?}");
     }
 }
 

@@ -85,13 +85,6 @@ impl Coordinator {
         (next > now.wall + drift_max).then_some(Why::VersionsAhead)
     }
 
-    /// True when this node's wall clock agrees with most others. Versions that it gave out while
-    /// the clock was wrong may still lie ahead.
-    #[must_use]
-    pub fn is_in_time(&self, now: Now) -> bool {
-        matches!(self.clock_trouble(now), None | Some(Why::VersionsAhead))
-    }
-
     /// True when versions may be given out: a majority of the clocks was heard, and the quiet time
     /// is over.
     pub(super) fn has_heard_clocks(&mut self, now: Now) -> bool {

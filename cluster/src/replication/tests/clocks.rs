@@ -90,7 +90,6 @@ fn silence_makes_clocks_be_asked_again() {
     }
     let write = script.begin(b"k", Level::Quorum, put());
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
-    assert!(!script.coordinator.is_in_time(script.now()));
 }
 
 /// Versions that are too far ahead of the clock are not given out.
@@ -193,8 +192,6 @@ fn versions_may_lead_by_the_allowed_drift() {
     assert_eq!(trouble(&script), None);
     script.coordinator.clock_mut().pass(Timestamp::last_of(far));
     assert_eq!(trouble(&script), Some(Why::VersionsAhead), "the next is a millisecond later");
-    // Otherwise its comparisons fail until those versions are past (seed 0x7cd47).
-    assert!(script.coordinator.is_in_time(script.now()), "its wall clock is right");
 }
 
 /// Another member takes its place, which was not heard either.

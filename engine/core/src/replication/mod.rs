@@ -646,8 +646,8 @@ impl Replication {
 
     fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
         if AntiEntropy::is_its(reply.request) {
-            let is_in_time = self.coordinator.is_in_time(now);
-            return self.anti_entropy.on_merged(now, reply, is_in_time);
+            let clock_trouble = self.coordinator.clock_trouble(now);
+            return self.anti_entropy.on_merged(now, reply, clock_trouble);
         }
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
