@@ -27,6 +27,7 @@
 //! - One snapshot at a time.
 //! - Files that are pinned get unpinned, however the snapshot ends.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -34,8 +35,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
+use gridkv_cluster::replication::Why;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
 use gridkv_core::error::Error;
+use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
@@ -102,6 +105,12 @@ pub enum SnapshotError {
     /// The snapshot is to match those of other nodes, but this node already has newer writes.
     #[error("this node's clock is too far ahead of the others'")]
     Ahead,
+    /// The snapshot is to match those of other nodes, but this node's copies are out of date.
+    #[error("this node is still catching up with the others: try again when it is ready")]
+    Behind,
+    /// The snapshot is to match those of other nodes, but slots have moved to or from this node meanwhile.
+    #[error("slots have moved while the snapshot was taken: try again when the move is over")]
+    Moved,
     /// The snapshot's files could not be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -331,43 +340,49 @@ impl Leader {
         }
     }
 
-    /// The version of the last flush of this node's cluster.
-    fn cleared(&self) -> Result<Version, SnapshotError> {
+    /// What this node has of its cluster's keys now; `None` without a cluster.
+    fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
         if !self.handle.is_replicated() {
-            return Ok(Version::ZERO);
+            return Ok(None);
         }
-        Ok(block_on(self.handle.cluster_state())?.topology.cleared())
+        let state = block_on(self.handle.cluster_state())?;
+        let own = state.own.and_then(|own| state.topology.by_node(own));
+        let own = own.ok_or(Error::NotApplied { why: Why::NoCluster })?;
+        let is_whole = block_on(self.handle.on_all_cores(is_whole))?.into_iter().all(|it| it);
+        if !is_whole && self.cut.is_some() {
+            return Err(SnapshotError::Behind);
+        }
+        let has = |slot: &Slot| state.placement.set(slot.first()).present().contains(&own.node());
+        Ok(Some(Holdings {
+            member: own.name.to_string(),
+            members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
+            slots: Slot::all().filter(|slot| is_whole && has(slot)).collect(),
+            cleared: state.topology.cleared(),
+        }))
     }
 
-    /// The part of a cluster's keys that this node has.
-    fn part(&self, cleared: Version) -> Result<Option<Part>, SnapshotError> {
-        if !self.handle.is_replicated() {
-            return Ok(None);
+    /// The part of a cluster's keys that this node has had from the start of the snapshot until now.
+    fn part(&self, before: Option<Holdings>) -> Result<Option<Part>, SnapshotError> {
+        let Some((before, now)) = before.zip(self.holdings()?) else { return Ok(None) };
+        // A slot that has moved meanwhile may be in no member's snapshot.
+        if before.slots != now.slots && self.cut.is_some() {
+            return Err(SnapshotError::Moved);
         }
-        let cluster_state = block_on(self.handle.cluster_state())?;
-        let Some((own, member)) =
-            cluster_state.own.and_then(|own| Some((own, cluster_state.topology.by_node(own)?)))
-        else {
-            return Ok(None);
-        };
         let mut slots: Vec<(u16, u16)> = Vec::new();
-        for slot in
-            Slot::all().filter(|it| cluster_state.placement.set(it.first()).nodes().contains(&own))
-        {
+        for slot in before.slots.intersection(&now.slots) {
             match slots.last_mut() {
                 Some((_, last)) if *last + 1 == slot.number() => *last += 1,
                 _ => slots.push((slot.number(), slot.number())),
             }
         }
-        let members = cluster_state.topology.members.iter().map(|it| it.name.to_string()).collect();
-        Ok(Some(Part { member: member.name.to_string(), members, slots, cleared }))
+        // The record of a later flush stays in the pinned files.
+        Ok(Some(Part { member: now.member, members: now.members, slots, cleared: before.cleared }))
     }
 
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
         let mut pins = Pins { handle: &self.handle, cores: Vec::new() };
         let latest = pins.pin()?;
-        // The record of a later flush stays in the pinned files.
-        let cleared = self.cleared()?;
+        let holdings = self.holdings()?;
         let own_cut = Timestamp::last_of(wall_time().max(latest.wall()));
         let cut = self.cut.unwrap_or(own_cut);
         if latest > cut {
@@ -395,7 +410,7 @@ impl Leader {
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
-        let part = self.part(cleared)?;
+        let part = self.part(holdings)?;
         let token_key = self.handle.node().token_keys.current();
         let contents =
             Contents { name: &self.name, cut, created_ms, files: &files, token_key, part };
@@ -412,6 +427,24 @@ impl Leader {
         };
         Ok((info, record_count))
     }
+}
+
+/// What a member has of its cluster's keys at one moment.
+struct Holdings {
+    member: String,
+    members: Vec<String>,
+    /// The slots of which it has whole copies.
+    slots: BTreeSet<Slot>,
+    cleared: Version,
+}
+
+/// False while a core may lack acknowledged writes, or have keys whose deletion the others have forgotten.
+fn is_whole(runtime: &mut Runtime) -> bool {
+    let now = runtime.state.time();
+    let core = &runtime.state.core;
+    let lacks =
+        |it: &Unready| matches!(it, Unready::Doubtful | Unready::Empty | Unready::Behind(..));
+    core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))
 }
 
 /// The cores whose shards keep their files.

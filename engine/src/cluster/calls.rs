@@ -18,6 +18,7 @@ use gridkv_cluster::{Instant, Token};
 use gridkv_core::error::Error;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
+use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
 use super::backup;
@@ -224,7 +225,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::Report => handle.report().await.map(CallAnswer::Report),
         // Asked by older nodes, which then show their clients all keys.
         Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
-        Call::Count => handle.stats().await.map(|stats| CallAnswer::Count(stats.key_count)),
+        Call::Count => key_count(handle).await.map(CallAnswer::Count),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |runtime: &mut Runtime| {
@@ -246,6 +247,15 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         }
     };
     result.unwrap_or_else(|error| CallAnswer::Failed(error.to_string()))
+}
+
+/// The number of this node's keys. None is reported only when no crash can bring one back: a flush is then left out.
+async fn key_count(handle: &Handle) -> Result<u64, Error> {
+    let count = handle.stats().await?.key_count;
+    for core in (0..handle.node().layout.core_count).filter(|_| count == 0) {
+        handle.on_shards(core, |shards| shards.iter_mut().for_each(Shard::hold_all)).await?;
+    }
+    Ok(count)
 }
 
 async fn walk(

@@ -238,7 +238,9 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
 /// Whether all members answer that they hold no keys, so that no earlier acknowledged write is left.
 pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     let cluster_state = handle.cluster_state().await?;
-    if cluster_state.alive.len() < cluster_state.topology.members.len() {
+    // Members are asked one after the other, so a key that moves could be missed.
+    let topology = &cluster_state.topology;
+    if cluster_state.alive.len() < topology.members.len() || topology.moving_count() > 0 {
         return Ok(false);
     }
     for node in &cluster_state.alive {
@@ -246,7 +248,7 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(handle.cluster_state().await?.topology.epoch == topology.epoch)
 }
 
 /// A key at or behind a token drawn at random.

@@ -114,7 +114,7 @@ pub struct Part {
     pub member: String,
     /// Names of all members.
     pub members: Vec<String>,
-    /// First and last number of each run of slots that the member has copies of.
+    /// First and last number of each run of slots that the member has whole copies of.
     pub slots: Vec<(u16, u16)>,
     /// Version of the last flush that the member knew when the snapshot began.
     #[serde(default, with = "version")]

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::log_files;
+use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
 const KEY_COUNT: usize = 200;
@@ -246,4 +247,35 @@ fn damaged_node_counts_only_after_repair() {
     cluster.wait_until_whole();
     until("it has what it had", || is_ready(&mut cluster, 1));
     assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
+}
+
+/// Its snapshot would look like a whole one of a store without keys.
+#[test]
+fn snapshot_of_a_lacking_node_claims_no_slots() {
+    let mut cluster = Cluster::start(3, &file("none"));
+    write_keys(&mut cluster);
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    cluster.members[2].start();
+    cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
+    let path = text(&cluster.members[2].connect().ask("GRIDKV SNAPSHOT lacking"));
+    let place = tempfile::tempdir().unwrap();
+    let data = place.path().join("restored").display().to_string();
+    let refused = run(command(&["restore", "--from", &path, "--data", &data]));
+    assert!(refused.err.contains("no snapshot has the keys of 16384"), "{refused:?}");
+}
+
+/// The flush finds no keys, and is left out: the deletions that it relies on must be on disk by then.
+#[test]
+fn flush_of_no_keys_outlives_a_crash() {
+    let mut cluster = Cluster::start(1, &file("interval:1h").with("--replicas 1"));
+    let mut client = cluster.members[0].connect();
+    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.ask("SAVE"), ok());
+    assert_eq!(client.ask("DEL key"), Value::Integer(1));
+    assert_eq!(client.ask("FLUSHALL"), ok());
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    until("it is ready", || is_ready(&mut cluster, 0));
+    assert_eq!(cluster.members[0].connect().ask("GET key"), Value::Null);
 }
