@@ -143,3 +143,16 @@ fn transactions_have_a_bound_on_keys() {
     assert_eq!(client.ask("INCR count"), Value::Integer(2));
     node.stop();
 }
+
+/// Together they would take minutes, and gigabytes for their replies.
+#[test]
+fn slow_keyless_requests_of_transactions_are_bounded() {
+    let node = Node::start(SHAPES[0]);
+    let mut requests: Vec<&[&str]> = vec![&["COMMAND"]; 20_000];
+    requests.extend([&["PING"][..], &["INCR", "count"]]);
+    let replies = node.connect().exec(&requests).expect("nothing is watched");
+    assert!(matches!(replies[0], Value::Array(_)));
+    assert!(matches!(&replies[19_999], Value::Error(text) if text.starts_with(b"ERR not run")));
+    assert_eq!(replies[20_000..], [Value::Simple(b"PONG".to_vec()), Value::Integer(1)]);
+    node.stop();
+}

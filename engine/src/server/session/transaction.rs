@@ -1,6 +1,7 @@
 //! Queues requests between MULTI and EXEC, and runs transactions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
@@ -22,6 +23,9 @@ use super::Session;
 use crate::runtime::CoreState;
 use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, is_run_within, may_be_queued};
+
+/// Processor time for the slow requests without keys of one transaction: one `COMMAND` takes a millisecond.
+const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 
 /// Requests of a transaction that runs in steps, each begun when the one before it is answered.
 pub(super) struct Steps {
@@ -234,15 +238,24 @@ impl Session {
         self.end_local(state, before, Part::Reply, hold);
     }
 
-    /// Runs the requests without keys.
+    /// Runs the requests without keys, in one turn: those for which it has no time get an error.
     fn run_keyless(&mut self, state: &mut CoreState, transaction: &mut Transaction) {
+        let mut deadline = None;
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
             if command.keys.first > 0 || transaction.reply(index).is_some() {
                 continue;
             }
             let before = self.replies.buffer().len();
-            self.run(state, self.header(command, Token::MIN), &transaction.words(index));
+            // Reading this clock is a system call, which costs more than a fast request.
+            let taken = (!command.has(Flag::Fast)).then(|| state.core.effort().clock().processor());
+            if taken.is_some_and(|it| it > *deadline.get_or_insert(it + KEYLESS_TIME_MAX)) {
+                let text =
+                    "ERR not run: the requests without keys of this transaction take too long";
+                Reply::new(self.replies.buffer(), self.client.protocol).error(text);
+            } else {
+                self.run(state, self.header(command, Token::MIN), &transaction.words(index));
+            }
             let reply = self.replies.buffer().split_off(before);
             transaction.set_reply(index, reply);
         }
