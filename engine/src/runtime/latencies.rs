@@ -57,7 +57,7 @@ impl Begun {
 
 /// Requests whose replies are written, but wait for a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct HeldRequests {
     /// The place of their command in the table.
     place: Option<usize>,
     /// The start of the turn that has read them.
@@ -216,8 +216,8 @@ impl Latencies {
 
     /// Called when the reply to the current request is written, but held for a log.
     #[inline]
-    pub(crate) fn held(&mut self) -> Held {
-        Held { place: self.begun.take().map(place_of), at: self.now }
+    pub(crate) fn held(&mut self) -> HeldRequests {
+        HeldRequests { place: self.begun.take().map(place_of), at: self.now }
     }
 
     /// Called when the reply to the current request comes later. `words` are those of the request, or of one part
@@ -238,7 +238,7 @@ impl Latencies {
     }
 
     /// Called when held replies leave at the end of this turn.
-    pub(crate) fn leave(&mut self, held: Held, count: u32) {
+    pub(crate) fn leave(&mut self, held: HeldRequests, count: u32) {
         if let Some(place) = held.place {
             self.late.push((place, held.at, count));
         }

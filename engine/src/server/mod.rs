@@ -32,7 +32,7 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
 use crate::runtime::CoreState;
-use crate::runtime::latencies::Held;
+use crate::runtime::latencies::HeldRequests;
 use crate::runtime::waits::Reason;
 use crate::strangers::UnidentifiedPeers;
 
@@ -602,7 +602,7 @@ fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
 fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
     let CoreState { core, latencies, counters, now, .. } = state;
     let mut longest = Duration::ZERO;
-    let leave = |held: Held, count| {
+    let leave = |held: HeldRequests, count| {
         latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
         let took = now.saturating_duration_since(held.at);
         counters.waits.note(Reason::Log, count, took);

@@ -11,10 +11,10 @@ const WANTED_TIME: Duration = Duration::from_millis(500);
 
 /// What the logs of a node tell each other about the room on their disk.
 #[derive(Clone, Debug, Default)]
-pub struct SharedRoom(Arc<Told>);
+pub struct SharedRoom(Arc<SharedState>);
 
 #[derive(Debug, Default)]
-struct Told {
+struct SharedState {
     /// Number of logs that have space to give back.
     giver_count: AtomicUsize,
     /// Time until which some log needs space, in nanoseconds.

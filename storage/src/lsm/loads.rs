@@ -18,7 +18,7 @@ pub(super) type Name = (Token, Box<[u8]>);
 
 /// What a ticket that was not released yet holds.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct TicketState {
     /// Keys pinned for it.
     pub(super) pinned: SmallVec<[Name; 1]>,
     missing_count: usize,
@@ -29,7 +29,7 @@ pub(super) struct Held {
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     last: u64,
-    held: BTreeMap<Ticket, Held>,
+    held: BTreeMap<Ticket, TicketState>,
     /// Tickets by the keys that are being read for them.
     reading: BTreeMap<Name, SmallVec<[Ticket; 1]>>,
     /// Requests to readers that were not answered.
@@ -44,7 +44,7 @@ impl Loads {
     fn ticket(&mut self) -> Ticket {
         self.last += 1;
         let ticket = Ticket(self.last);
-        self.held.insert(ticket, Held::default());
+        self.held.insert(ticket, TicketState::default());
         ticket
     }
 
@@ -161,7 +161,7 @@ impl Loads {
         !self.ready.is_empty()
     }
 
-    pub(super) fn release(&mut self, ticket: Ticket) -> Option<Held> {
+    pub(super) fn release(&mut self, ticket: Ticket) -> Option<TicketState> {
         self.held.remove(&ticket)
     }
 

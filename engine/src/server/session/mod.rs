@@ -37,7 +37,7 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::runtime::latencies::{Begun, Held};
+use crate::runtime::latencies::{Begun, HeldRequests};
 use crate::runtime::{CoreState, Sizes};
 
 pub(crate) use self::client::{Client, ReplyMode};
@@ -141,7 +141,7 @@ pub(crate) struct Session {
     pub(super) unsent_bytes: usize,
     /// The time when unsent replies last made progress.
     pub(super) output_moved_at: Instant,
-    pub(super) replies: Replies<Begun, Held>,
+    pub(super) replies: Replies<Begun, HeldRequests>,
     /// The hold that its output waits for, as registered with the core.
     pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
