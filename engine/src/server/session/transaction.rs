@@ -240,7 +240,7 @@ impl Session {
 
     /// Runs the requests without keys, in one turn: those for which it has no time get an error.
     fn run_keyless(&mut self, state: &mut CoreState, transaction: &mut Transaction) {
-        let mut deadline = None;
+        let (mut deadline, mut is_late) = (None, false);
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
             if command.keys.first > 0 || transaction.reply(index).is_some() {
@@ -248,8 +248,11 @@ impl Session {
             }
             let before = self.replies.buffer().len();
             // Reading this clock is a system call, which costs more than a fast request.
-            let taken = (!command.has(Flag::Fast)).then(|| state.core.effort().clock().processor());
-            if taken.is_some_and(|it| it > *deadline.get_or_insert(it + KEYLESS_TIME_MAX)) {
+            if !command.has(Flag::Fast) && !is_late {
+                let taken = state.core.effort().clock().processor();
+                is_late = taken > *deadline.get_or_insert(taken + KEYLESS_TIME_MAX);
+            }
+            if is_late && !command.has(Flag::Fast) {
                 let text =
                     "ERR not run: the requests without keys of this transaction take too long";
                 Reply::new(self.replies.buffer(), self.client.protocol).error(text);
