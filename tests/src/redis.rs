@@ -44,6 +44,12 @@ impl Redis {
     }
 
     fn launch(arguments: &[&str]) -> Option<Self> {
+        // Packages of Valkey install a `redis-server`, too, whose replies differ from those in the tables.
+        let version = Command::new("redis-server").arg("--version").output();
+        if !version.is_ok_and(|it| it.stdout.starts_with(b"Redis server")) {
+            say("SKIPPED: Redis' redis-server is not installed, so nothing is compared with it");
+            return None;
+        }
         // Redis cannot choose a port by itself.
         let address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a port is free");
         let mut command = Command::new("redis-server");
@@ -51,11 +57,7 @@ impl Redis {
         command.args(["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"]);
         command.args(arguments);
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        let Ok(child) = spawned else {
-            say("SKIPPED: redis-server is not installed, so nothing is compared with it");
-            return None;
-        };
-        let redis = Self { child, address };
+        let redis = Self { child: spawned.expect("redis-server has told its version"), address };
         until("redis-server answers", || {
             Client::try_connect(address)
                 .is_ok_and(|mut it| it.ask("PING") == crate::client::value(b"+PONG\r\n"))
