@@ -17,15 +17,11 @@ use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, JobResult};
 use gridkv_core::shards::Shards;
-use gridkv_core::walk::{self, Cursor};
+use gridkv_core::walk::{self, Cursor, STEP_SLOTS};
 use gridkv_storage::KeyRange;
 
 use crate::handle::Handle;
 use crate::runtime::mailbox::Message;
-
-/// Index slots looked at in one step of a walk over all keys: some two thousand keys, of which a step
-/// copies those that match, in about a millisecond.
-pub(crate) const STEP_SLOTS: usize = 256;
 
 /// Keys, and the position from which to go on.
 type TokenStep<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;

@@ -3,6 +3,9 @@
 //! A position in a walk is a token, so the walk can go on from it after any writes, on any core, and after the table
 //! has grown. A key that exists from the first step to the last is found exactly once.
 
+pub mod listing;
+pub mod replicated;
+
 use std::str::FromStr;
 
 use gridkv_cluster::Token;
@@ -10,6 +13,9 @@ use gridkv_storage::KeyRange;
 
 use crate::error::Error;
 use crate::shards::Shards;
+
+/// Slots of an index that one step looks at.
+pub const STEP_SLOTS: usize = 256;
 
 /// A position in a walk over all keys (`Handle::scan`). Its text and number are the cursor of Redis'
 /// `SCAN`.

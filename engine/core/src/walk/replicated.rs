@@ -1,0 +1,173 @@
+//! One step of a walk over keys that have copies on several nodes.
+//!
+//! A step asks at least as many replicas of its tokens as a read does. A key that all of them hold exists: at
+//! least one of them would know of an acknowledged deletion. A key that only some of them hold has to be read.
+//!
+//! A [`ReplicatedStep`] is a leaf. Its driver repeats [`ReplicatedStep::poll_call`] and
+//! [`ReplicatedStep::on_answer`], and ends with [`ReplicatedStep::finish`].
+
+use std::collections::{BTreeMap, VecDeque};
+
+use gridkv_cluster::member::ClusterState;
+use gridkv_cluster::replication::{Quorums, Why};
+use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::{NodeId, Token};
+use gridkv_storage::KeyRange;
+
+use crate::error::Error;
+
+/// In a cluster of up to this many members, all are asked about a whole stretch of tokens. In a larger one only the
+/// replicas of the tokens at hand are asked, and they change every few slots.
+const ASKED_COUNT_MAX: usize = 8;
+
+/// A place in the order of a walk: by token, or by key alone.
+pub type Position = (Token, Vec<u8>);
+
+/// A key that a node has shown.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// The key.
+    pub key: Vec<u8>,
+    /// True when some replica lacks the key: only a read tells whether it exists.
+    pub is_doubtful: bool,
+}
+
+/// The questions of one step, and what nodes have answered.
+#[derive(Debug)]
+pub struct ReplicatedStep {
+    state: ClusterState,
+    quorums: Quorums,
+    call: Call,
+    unasked: VecDeque<NodeId>,
+    answers_needed: usize,
+    walked: Vec<NodeId>,
+    holders: BTreeMap<Position, Vec<NodeId>>,
+    /// Keys from here on are seen in the next step: the first node has stopped here.
+    stopped: Option<Position>,
+    is_unordered: bool,
+}
+
+impl ReplicatedStep {
+    /// A step over about `budget` slots of an index, in the order of tokens. In a large cluster it ends where
+    /// `is_wanted` does not hold.
+    pub fn by_token(
+        state: ClusterState,
+        quorums: Quorums,
+        from: Token,
+        budget: usize,
+        is_wanted: impl Fn(Token) -> bool,
+    ) -> Self {
+        let budget = u32::try_from(budget).unwrap_or(u32::MAX);
+        let call = |to: Token| Call::Walk { from: from.0, to: to.0, budget };
+        if state.topology.members.len() <= ASKED_COUNT_MAX {
+            return Self::new(state, quorums, call(Token::MAX));
+        }
+        let sorted = |token| {
+            let mut nodes = state.placement.replicas(token).to_vec();
+            nodes.sort_unstable();
+            nodes
+        };
+        let (replicas, mut to) = (sorted(from), state.placement.run_end(from));
+        while let Some(next) = to.next().filter(|it| sorted(*it) == replicas && is_wanted(*it)) {
+            to = state.placement.run_end(next);
+        }
+        let mut step = Self::new(state, quorums, call(to));
+        step.answers_needed = quorums.to_read(replicas.len());
+        step.unasked.retain(|node| replicas.contains(node));
+        step.unasked.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
+        step.stopped = to.next().map(|token| (token, Vec::new()));
+        step
+    }
+
+    /// A step over about `budget` keys of a range, in the order of their bytes. All nodes are asked: each has keys
+    /// everywhere in that order.
+    pub fn by_key(state: ClusterState, quorums: Quorums, range: KeyRange, budget: usize) -> Self {
+        let budget = u32::try_from(budget).unwrap_or(u32::MAX);
+        Self::new(state, quorums, Call::Range { first: range.first, end: range.end, budget })
+    }
+
+    fn new(state: ClusterState, quorums: Quorums, call: Call) -> Self {
+        Self {
+            unasked: state.alive.iter().copied().collect(),
+            state,
+            quorums,
+            call,
+            answers_needed: usize::MAX,
+            walked: Vec::new(),
+            holders: BTreeMap::new(),
+            stopped: None,
+            is_unordered: false,
+        }
+    }
+
+    /// The next node to ask; `None` when the step is complete. A node that fails is passed over.
+    pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
+        let node = self.unasked.pop_front().filter(|_| self.walked.len() < self.answers_needed)?;
+        Some((node, self.call.clone()))
+    }
+
+    /// Takes the answer of a node.
+    pub fn on_answer(&mut self, node: NodeId, answer: CallAnswer) {
+        let (keys, next) = match answer {
+            CallAnswer::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
+            CallAnswer::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
+            other => return self.is_unordered |= other == CallAnswer::Unordered,
+        };
+        self.walked.push(node);
+        let is_by_token = matches!(self.call, Call::Walk { .. });
+        for key in keys {
+            let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
+            self.holders.entry((token, key)).or_default().push(node);
+        }
+        self.stopped = [self.stopped.take(), next].into_iter().flatten().min();
+    }
+
+    /// True when a node does not keep keys in the order of their bytes, so that a step by key has no result.
+    pub const fn is_unordered(&self) -> bool {
+        self.is_unordered
+    }
+
+    /// The keys whose tokens are wanted, in order, and the position from which to go on.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotApplied`] when fewer replicas of some token have answered than a read asks.
+    pub fn finish(
+        self,
+        is_wanted: impl Fn(Token) -> bool,
+    ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
+        let placement = &self.state.placement;
+        match self.call {
+            Call::Walk { from, .. } => {
+                self.check_walked(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
+            }
+            _ if self.walked.len() == self.state.topology.members.len() => {}
+            _ => self.check_walked(Token::MIN, None)?,
+        }
+        let is_before_stop =
+            |position: &Position| self.stopped.as_ref().is_none_or(|it| position < it);
+        let shown = self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
+        let candidates = shown.filter_map(|((_, key), holders)| {
+            let token = placement.token(&key);
+            let mut asked = placement.replicas(token).iter().filter(|it| self.walked.contains(it));
+            let is_doubtful = asked.any(|it| !holders.contains(it));
+            is_wanted(token).then_some(Candidate { key, is_doubtful })
+        });
+        Ok((candidates.collect(), self.stopped))
+    }
+
+    /// Checks that for all tokens from `from` on, and before `end`, as many replicas have answered as a read asks.
+    fn check_walked(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
+        let (placement, mut next) = (&self.state.placement, Some(from));
+        while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
+            let replicas = placement.replicas(token);
+            let reachable = replicas.iter().filter(|it| self.walked.contains(it)).count();
+            let needed = self.quorums.to_read(replicas.len());
+            if reachable < needed {
+                return Err(Error::NotApplied { why: Why::TooFew { reachable, needed } });
+            }
+            next = placement.run_end(token).next();
+        }
+        Ok(())
+    }
+}
