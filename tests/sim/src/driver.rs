@@ -370,6 +370,10 @@ impl Core {
         has_room
     }
 
+    pub(crate) fn cluster_state(&self) -> Option<&ClusterState> {
+        self.core.replication.as_ref()?.state()
+    }
+
     /// Starts a call of the API for a key of this core.
     pub(crate) fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
         let token = self.core.shards.token_key().token(key);

@@ -60,6 +60,8 @@ pub(super) enum Event {
     ReadEnding(usize),
     /// A backup of all nodes goes on.
     Backup,
+    /// A walk over all keys goes on.
+    Walk,
     Start(usize),
     Resume(usize),
     /// A fault begins.
@@ -82,7 +84,7 @@ impl Event {
             Self::Lost { initiator, .. } | Self::Connect { initiator, .. } => Some(initiator.0),
             Self::WriteLate(node) => Some(node),
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadEnding(_) => None,
-            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup => None,
+            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Walk => None,
         }
     }
 }

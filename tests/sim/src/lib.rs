@@ -70,6 +70,7 @@ pub mod swim;
 mod trace;
 mod trouble;
 mod turns;
+mod walks;
 mod world;
 
 use std::io::Write;
@@ -249,7 +250,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     for what in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"] {
         at_least(what, seed_count / 50);
     }
-    for what in ["quorums", "refused copies", "confirmations", "votes"] {
+    for what in ["quorums", "keys of walks", "refused copies", "confirmations", "votes"] {
         at_least(&format!("checked: {what}"), seed_count / 50);
     }
     at_least("moves", seed_count / 2);

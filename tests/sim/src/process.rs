@@ -21,7 +21,9 @@ use gridkv_cluster::topology::agreement::{Request, Survey, Tag, Via};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Refusal, Topology};
 use gridkv_cluster::wire::message;
-use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp, Token, Version, WallTime};
+use gridkv_cluster::{
+    Instant, MemberId, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
+};
 use gridkv_storage::disk::SimulatedDisk;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
@@ -198,6 +200,14 @@ impl Process {
         let mut standings = self.cores.iter().map(Core::replica_state);
         let odd = standings.find(|replica_state| *replica_state != ReplicaState::Serving);
         odd.unwrap_or(ReplicaState::Serving)
+    }
+
+    pub(super) fn cluster_state(&self) -> Option<&member::ClusterState> {
+        self.cores[0].cluster_state()
+    }
+
+    pub(super) fn shard_range(&self, token: Token) -> ShardRange {
+        ShardRange::new(ShardRange::owner(token, self.shard_count).0, self.shard_count)
     }
 
     pub(super) fn core_count(&self) -> usize {

@@ -40,6 +40,7 @@ use super::report::Report;
 use super::stream::stream;
 use super::trace::Trace;
 use super::trouble::{Heal, Trouble};
+use super::walks::Walks;
 
 /// Wall clock at the start, in milliseconds since 1970.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
@@ -122,6 +123,7 @@ pub(super) struct World {
     pub(super) ledger: Ledger,
     pub(super) trouble: Trouble,
     pub(super) backups: Backups,
+    pub(super) walks: Walks,
     /// The departure under way.
     pub(super) departure: Option<Departure>,
     /// The nodes that are being tested without the others.
@@ -148,6 +150,7 @@ impl World {
             ledger: Ledger::default(),
             trouble: Trouble::new(&options),
             backups: Backups::default(),
+            walks: Walks::new(options.seed),
             departure: None,
             majority: Vec::new(),
             loss_tracker: LossTracker::default(),
@@ -237,6 +240,7 @@ impl World {
             Event::WriteLate(node) => self.write_late(node),
             Event::ReadEnding(key) => self.read_ending(key),
             Event::Backup => self.go_on_with_backup(),
+            Event::Walk => self.go_on_with_walk(),
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),

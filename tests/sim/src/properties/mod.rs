@@ -27,6 +27,7 @@ pub mod refused_copies_stay_missed;
 pub mod replicas_converge_after_healing;
 pub mod replicas_keep_what_they_confirm;
 mod tap;
+pub mod walks_show_each_lasting_key;
 pub(super) mod watch;
 pub mod what_is_dead_is_forgotten;
 pub mod what_was_not_applied_is_never_seen;
@@ -69,6 +70,7 @@ pub(super) fn check(world: &mut World) {
     );
     increments_add_up::increments_add_up(world);
     backups_have_what_was_there::backups_have_what_was_there(world);
+    walks_show_each_lasting_key::walks_show_each_lasting_key(world);
     memory_stays_bounded::memory_stays_bounded(world);
 }
 

@@ -9,14 +9,18 @@ use gridkv_cluster::replication::Level;
 use gridkv_core::commands::Command;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::error::Error;
-use gridkv_core::job::{Job, JobResult};
+use gridkv_core::job::{self, Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
-use gridkv_core::resp::{Protocol, Reply, Value, parse_reply};
+use gridkv_core::resp::{
+    Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
+};
 use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
+use gridkv_core::walk;
+use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::SharedNode;
 use super::node::{Letter, Node, Socket};
@@ -29,10 +33,17 @@ pub(super) struct Connection {
     pub(super) id: u64,
 }
 
-/// The command and the words of a line. Only spaces end words.
-fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    (command_of(words[0], || None).expect("clients send known commands"), words)
+/// A request as the node has parsed it.
+struct Parsed {
+    command: &'static Command,
+    bytes: Vec<u8>,
+    arguments: Arguments,
+}
+
+impl Parsed {
+    fn words(&self) -> Vec<&[u8]> {
+        self.arguments.iter(&self.bytes).collect()
+    }
 }
 
 impl Connection {
@@ -47,9 +58,25 @@ impl Connection {
         self.node.borrow_mut()
     }
 
+    /// Sends the words of a line, which only spaces end, in RESP. They reach the parser in pieces of any length.
+    fn parse(&self, line: &str) -> Parsed {
+        let (mut bytes, mut arguments, mut parser) = (Vec::new(), Arguments::new(), Parser::new());
+        encode_command(&mut bytes, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        let (limits, mut len) = (Limits::new(1 << 20, 1 << 20), 0);
+        while len < bytes.len() {
+            len = self.node().rng.usize(len + 1..=bytes.len() * 2).min(bytes.len());
+            let step =
+                parser.parse(&bytes[..len], &limits, &mut arguments).expect("clients send RESP");
+            assert_eq!(step == Step::Request { consumed: len }, len == bytes.len(), "{line}");
+        }
+        let command = command_of(arguments.get(0, &bytes), || None);
+        Parsed { command: command.expect("clients send known commands"), bytes, arguments }
+    }
+
     /// Sends requests on one key each, all before the first reply.
     pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
-        for (command, words) in lines.iter().map(|line| parse(line)) {
+        for parsed in lines.iter().map(|line| self.parse(line)) {
+            let (command, words) = (parsed.command, parsed.words());
             let header = RequestHeader {
                 command,
                 protocol: PROTOCOL,
@@ -72,7 +99,8 @@ impl Connection {
 
     /// Sends a command on several keys. Returns `None` if it is declined.
     pub(super) async fn atomic(&self, line: &str, declined_above: Option<usize>) -> Option<Value> {
-        let (command, words) = parse(line);
+        let parsed = self.parse(line);
+        let (command, words) = (parsed.command, parsed.words());
         self.send(|node, slot, out| {
             let request =
                 AtomicRequest { command, words: &words, protocol: PROTOCOL, rights: None };
@@ -94,8 +122,8 @@ impl Connection {
     pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
         let mut transaction = Transaction::of_multi();
         transaction.watches = watches;
-        for (command, words) in lines.iter().map(|line| parse(line)) {
-            transaction.push(command, command, &words);
+        for parsed in lines.iter().map(|line| self.parse(line)) {
+            transaction.push(parsed.command, parsed.command, &parsed.words());
         }
         self.send(|node, slot, out| {
             let done = node.core(self.core).transact(transaction, slot)?;
@@ -103,6 +131,20 @@ impl Connection {
             Some(done.hold)
         });
         self.receive().await.pop().expect("EXEC has a reply")
+    }
+
+    /// `SCAN`, `CLUSTERSCAN` or `KEYS`
+    pub(super) async fn list(&self, line: &str) -> Result<Value, Error> {
+        let mut listing = Listing::parse(&self.parse(line).words(), usize::MAX).expect(line);
+        while let Some(NextStep { from, budget, pattern }) = listing.poll_step(Some) {
+            let (job, answer) = job::step(move |shards| {
+                walk::by_token(shards, from, budget, |key| pattern.matches(key))
+            });
+            let core = self.node().options.layout.core_of(from);
+            listing.on_step(self.call(core, job, answer).await?, budget).expect(line);
+        }
+        let reply = parse_reply(&listing.into_reply().concat()).expect("replies are RESP");
+        Ok(reply.expect("a reply is whole").0)
     }
 
     /// `FLUSHALL`

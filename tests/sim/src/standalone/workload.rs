@@ -52,6 +52,11 @@ fn list_of(value: &[u8]) -> List {
     numbers.map(|number| number.parse().expect("a value is a list")).collect()
 }
 
+fn bytes_in(reply: &Value) -> Vec<u8> {
+    let Value::Bulk(bytes) = reply else { panic!("{reply:?} is no string") };
+    bytes.clone()
+}
+
 /// The lists in a reply; `None` if it has an error.
 fn lists_in(reply: &Value) -> Option<Vec<List>> {
     match reply {
@@ -326,18 +331,28 @@ impl Connection {
         self.node().history.found(number, Action::Walk(counts));
     }
 
-    /// The steps of `SCAN` and `KEYS`.
+    /// Walks by `KEYS`, `SCAN` or `CLUSTERSCAN`.
     async fn walk_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
-        let (mut all, mut next) = (Vec::new(), Some(Token::MIN));
-        while let Some(from) = next {
-            let (job, answer) = job::step(move |shards| {
-                walk::by_token(shards, from, budget, |key| key.starts_with(FILLER.as_bytes()))
-            });
-            let (keys, after) = self.call(self.core_of(from), job, answer).await?;
-            all.extend(keys);
-            next = after;
+        let keys_in = |reply: &Value| match reply {
+            Value::Array(keys) => keys.iter().map(bytes_in).collect::<Vec<_>>(),
+            other => panic!("keys come as an array: {other:?}"),
+        };
+        let name = match self.draw(4) {
+            0 => return Ok(keys_in(&self.list(&format!("KEYS {FILLER}*")).await?)),
+            1 => "CLUSTERSCAN",
+            _ => "SCAN",
+        };
+        let (mut all, mut cursor) = (Vec::new(), "0".to_owned());
+        loop {
+            let reply =
+                self.list(&format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}")).await?;
+            let Value::Array(parts) = reply else { panic!("{name} has an array as its reply") };
+            cursor = String::from_utf8(bytes_in(&parts[0])).expect("a cursor is text");
+            all.extend(keys_in(&parts[1]));
+            if cursor == "0" {
+                return Ok(all);
+            }
         }
-        Ok(all)
     }
 
     /// The steps of a walk by prefix, in the order of keys.

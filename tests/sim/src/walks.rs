@@ -1,0 +1,105 @@
+//! A client that walks over all keys of the cluster, again and again, through any node.
+//!
+//! Time passes between two calls of a step, so slots move and nodes fail in between. The calls themselves take no
+//! frames: a node that is reachable and serves answers from its stores.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::replication::{Quorums, ReplicaState};
+use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::{Instant, NodeId, Token};
+use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
+use gridkv_storage::backend::Step;
+
+use super::event::Event;
+use super::stream::stream;
+use super::world::World;
+
+/// A walk from the first token to the last.
+#[derive(Debug)]
+pub(super) struct Walk {
+    pub(super) begun: Instant,
+    pub(super) ended: Instant,
+    pub(super) shown: Vec<Candidate>,
+}
+
+pub(super) struct Walks {
+    rng: Rng,
+    pub(super) done: Vec<Walk>,
+    /// The walk under way, and the token at which its next step begins.
+    under_way: Option<(Walk, Token)>,
+    /// The step under way, and the node that takes it.
+    step: Option<(usize, ReplicatedStep)>,
+}
+
+impl Walks {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { rng: stream(seed, "walks"), done: Vec::new(), under_way: None, step: None }
+    }
+}
+
+impl World {
+    /// Begins a step, makes one of its calls, or ends it. A step that fails is repeated, as clients do.
+    pub(super) fn go_on_with_walk(&mut self) {
+        if !self.clients.is_on {
+            return;
+        }
+        // Some calls wait for a time limit.
+        let millis_max = if self.walks.rng.u8(..16) == 0 { 1_000 } else { 30 };
+        let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
+        self.after(pause, Event::Walk);
+        let new = || (Walk { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
+        let (mut walk, mut from) = self.walks.under_way.take().unwrap_or_else(new);
+        if let Some((node, mut step)) = self.walks.step.take().or_else(|| self.begin_step(from)) {
+            if let Some((member, call)) = step.poll_call() {
+                if let Some(answer) = self.answer_walk(node, member, &call) {
+                    step.on_answer(member, answer);
+                }
+                self.walks.step = Some((node, step));
+            } else if let Ok((shown, next)) = step.finish(|_| true) {
+                walk.shown.extend(shown);
+                let Some((next, _)) = next else {
+                    return self.walks.done.push(Walk { ended: self.now, ..walk });
+                };
+                from = next;
+            }
+        }
+        self.walks.under_way = Some((walk, from));
+    }
+
+    fn begin_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
+        let node = self.walks.rng.usize(..self.nodes.len());
+        let state = self.nodes[node].process.as_ref()?.cluster_state()?.clone();
+        let (quorums, budget) =
+            (Quorums { write: None, read: None }, self.walks.rng.usize(16..512));
+        Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
+    }
+
+    fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallAnswer> {
+        let &Call::Walk { from, to, budget } = call else { unreachable!("walks go by token") };
+        let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
+        if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
+            return None;
+        }
+        let wall = self.node_now(node).wall;
+        let process = self.nodes[node].process.as_mut()?;
+        if process.replica_state() != ReplicaState::Serving {
+            return Some(CallAnswer::NotServing);
+        }
+        let (from, mut keys) = (Token(from), Vec::new());
+        let after_shard = process.shard_range(from).last().next();
+        let store = process.store_mut(from);
+        match store.walk(from, budget as usize, wall, &mut |entry| keys.push(entry.key.to_vec())) {
+            Step::Done(next) => {
+                keys.retain(|key| crate::token_of(key).0 <= to);
+                let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);
+                Some(CallAnswer::Keys(keys, next))
+            }
+            Step::Loading(ticket) => {
+                store.release(ticket);
+                None
+            }
+        }
+    }
+}
