@@ -56,6 +56,8 @@ def ten_keys(number):
 
 
 WORKLOADS = {
+    # The floor: what any request costs, with its way to the core of its key.
+    "one GET": lambda n: (encode("GET", ten_keys(n)[0]), bulk(VALUE)),
     "MULTI of 10 SETs": lambda n: multi([(encode("SET", key, VALUE), OK) for key in ten_keys(n)]),
     "MGET of 10 keys": lambda n: (encode("MGET", *ten_keys(n)), b"*10\r\n" + bulk(VALUE) * 10),
     "SET NX, and release by EVALSHA": lambda n: pipeline(

@@ -135,6 +135,9 @@ impl Shards {
     ) -> Result<T, Error> {
         self.shards.iter_mut().for_each(Shard::open_write_set);
         let mut result = work(self);
+        if let ([shard], true) = (&mut self.shards[..], result.is_ok()) {
+            return shard.commit_write_set().and(result);
+        }
         for shard in &mut self.shards {
             if result.is_ok()
                 && let Err(error) = shard.admit_write_set()

@@ -258,6 +258,13 @@ impl Shard {
         admitted
     }
 
+    /// Admits and applies the writes of the transaction, or drops them. Fails like [`Shard::admit_write_set`].
+    pub(crate) fn commit_write_set(&mut self) -> Result<(), Error> {
+        let writes = self.suspend_write_set();
+        let mutations = writes.mutations();
+        self.admit(&mutations).map(|()| self.apply_all(&mutations))
+    }
+
     /// Applies the writes of the transaction, which were just admitted, or drops them.
     pub(crate) fn close_write_set(&mut self, applies: bool) {
         let writes = self.suspend_write_set();

@@ -178,9 +178,15 @@ fn ask_function(lua: &Lua, budget: Rc<Budget>) -> mlua::Result<Function> {
         out.clear();
         out.shrink_to(4 << 10);
         buffer.set(out);
-        let failure =
-            if let Value::Error(text) = &value { Some(lua.create_string(text)?) } else { None };
-        Ok((copy_in(lua, bytes, || to_lua(lua, value))?, failure))
+        match value {
+            // Neither takes memory of Lua.
+            Value::Integer(_) | Value::Null => Ok((to_lua(lua, value)?, None)),
+            Value::Error(ref text) => {
+                let failure = lua.create_string(text)?;
+                Ok((to_lua(lua, value)?, Some(failure)))
+            }
+            _ => Ok((copy_in(lua, bytes, || to_lua(lua, value))?, None)),
+        }
     })
 }
 
@@ -271,12 +277,12 @@ pub(super) fn run(
     let result = with(&clock, |interpreter| {
         let script = interpreter.compile(script)?;
         let Interpreter { lua, pcall, globals, names, budget, .. } = &*interpreter;
-        for (name, words) in names.iter().zip([keys, arguments]) {
-            let bytes = words.iter().map(|word| word.len() + 1).sum();
-            copy_in(lua, bytes, || {
+        let bytes = keys.iter().chain(arguments).map(|word| word.len() + 1).sum();
+        copy_in(lua, bytes, || {
+            names.iter().zip([keys, arguments]).try_for_each(|(name, words)| {
                 globals.raw_set(name, lua.create_sequence_from(words.iter().map(LuaString::wrap))?)
-            })?;
-        }
+            })
+        })?;
         let (is_done, value): (bool, Lued) =
             RUN_COMMAND.set(&mut run_command, || pcall.call(script))?;
         if is_done {
