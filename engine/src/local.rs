@@ -148,7 +148,7 @@ impl Local {
     ) -> Result<T, E> {
         let key = key.as_ref();
         let run = |shard: &mut Shard| Ok(closure::transaction(shard, key, &mut work));
-        match self.try_own(key, run).await {
+        match self.try_own(Access::Any, key, run).await {
             Some(result) => result?,
             None => self.handle.transaction(key, work).await,
         }
@@ -220,7 +220,8 @@ impl Local {
     /// As [`Handle::set`].
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
-        if let Some(result) = self.try_own(key, |shard| shard.set(key, value)).await {
+        if let Some(result) = self.try_own(Access::Write, key, |shard| shard.set(key, value)).await
+        {
             return result;
         }
         self.handle.set(key, value).await
@@ -239,7 +240,7 @@ impl Local {
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
         let set = |shard: &mut Shard| shard.set_with(key, value, &options);
-        if let Some(result) = self.try_own(key, set).await {
+        if let Some(result) = self.try_own(Access::Write, key, set).await {
             return result;
         }
         self.handle.set_with(key, value, options).await
@@ -290,7 +291,9 @@ impl Local {
         suffix: impl AsRef<[u8]>,
     ) -> Result<usize, Error> {
         let (key, suffix) = (key.as_ref(), suffix.as_ref());
-        if let Some(result) = self.try_own(key, |shard| shard.append(key, suffix)).await {
+        if let Some(result) =
+            self.try_own(Access::Write, key, |shard| shard.append(key, suffix)).await
+        {
             return result;
         }
         self.handle.append(key, suffix).await
@@ -337,22 +340,23 @@ impl Local {
         key: &[u8],
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        match self.try_own(key, |shard| work(shard, key)).await {
+        match self.try_own(access, key, |shard| work(shard, key)).await {
             Some(result) => result,
             None => self.handle.on_owner(access, key.to_vec(), work).await,
         }
     }
 
     /// Runs `work` with the shard of a key, and waits until the result may be told. Returns `None` where
-    /// `work` has to wait for a disk, or the key does not belong to this core alone: nothing has changed
+    /// `work` has to wait for its turn or a disk, or the key does not belong to this core alone: nothing has changed
     /// then.
     async fn try_own<T>(
         &self,
+        access: Access,
         key: &[u8],
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if self.handle.is_replicated() || !self.is_own(token) || self.shard_access.has_locks() {
+        if !self.is_own(token) || !self.shard_access.is_free(token, access) {
             return None;
         }
         match self.run(token, work).transpose()? {
@@ -367,8 +371,7 @@ impl Local {
         token: Token,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<Option<Done<T>>, Error> {
-        let shard = gridkv_cluster::ShardRange::owner(token, self.handle.shard_count());
-        self.shard_access.with_shard(shard.0, |shard| {
+        self.shard_access.with_shard(token, |shard| {
             shard.refresh_time();
             let done = shard.attempt(work);
             shard.forget_wait();

@@ -270,19 +270,9 @@ impl Shards {
         self.shards.first().is_some_and(Shard::has_log)
     }
 
-    /// Hands the shards to the tasks of the core, until [`Shards::take_back`].
-    pub fn lend(&mut self) -> Vec<Shard> {
-        std::mem::take(&mut self.shards)
-    }
-
-    /// Takes back the shards that were lent.
-    pub fn take_back(&mut self, shards: Vec<Shard>) {
-        self.shards = shards;
-    }
-
-    /// The first of the core's shards, by its number in the node.
-    pub const fn first(&self) -> u16 {
-        self.first
+    /// The shards themselves, for a core that lends them.
+    pub(crate) const fn all_mut(&mut self) -> &mut Vec<Shard> {
+        &mut self.shards
     }
 
     /// Holds the answer of the current job until `hold` is durable.

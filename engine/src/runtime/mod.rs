@@ -148,7 +148,7 @@ impl CoreState {
 
     /// Access to the shards for a task of the embedding service.
     pub(crate) fn shard_access(&self) -> ShardAccess {
-        ShardAccess::new(&self.tasks, self.id, self.core.shards.first())
+        ShardAccess::new(&self.tasks, self.id)
     }
 
     /// The accounts for what is kept for a client between its requests.

@@ -312,8 +312,7 @@ impl Pump<'_> {
         let Runtime { state, server } = &mut *self.runtime;
         let must_stay = is_busy || has_mail || server.ring.has_work() || state.tasks.have_done();
         let tasks_rest = state.tasks.rest_max();
-        state.tasks.set_locked(state.core.has_locks());
-        state.tasks.lend(state.core.shards.lend());
+        state.tasks.swap_shards(&mut state.core);
         let pause = async {
             if must_stay {
                 return executor::yield_now().await;
@@ -328,7 +327,7 @@ impl Pump<'_> {
             }
         }
         let Runtime { state, server } = &mut *self.runtime;
-        state.core.shards.take_back(state.tasks.take_back());
+        state.tasks.swap_shards(&mut state.core);
         state.node.ports[state.id].bell().wake_up();
         server.ring.notify(false);
         self.activity.reset();

@@ -13,7 +13,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
+use gridkv_cluster::Token;
 use gridkv_core::error::Error;
+use gridkv_core::job::Access;
+use gridkv_core::machine::{Core, LentShards};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
@@ -64,8 +67,7 @@ pub(crate) struct Tasks {
     bell: Arc<Doorbell>,
     turns: Rc<Turns>,
     /// The core's shards, while tasks run.
-    lent: RefCell<Vec<Shard>>,
-    are_locked: Cell<bool>,
+    lent: RefCell<LentShards>,
     /// Whether the node stops, and the tasks to tell.
     is_stopping: Cell<bool>,
     wakers: RefCell<Vec<Waker>>,
@@ -80,7 +82,6 @@ impl Tasks {
             bell,
             turns,
             lent: RefCell::default(),
-            are_locked: Cell::new(false),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
         }
@@ -149,20 +150,9 @@ impl Tasks {
         executor::spawn(Urgency::Service, work);
     }
 
-    /// Lends the shards to tasks until they are taken back.
-    pub(crate) fn lend(&self, shards: Vec<Shard>) {
-        let before = self.lent.replace(shards);
-        assert!(before.is_empty(), "shards are lent once");
-    }
-
-    /// Tells tasks whether keys are locked while the shards are lent.
-    pub(crate) fn set_locked(&self, are_locked: bool) {
-        self.are_locked.set(are_locked);
-    }
-
-    /// Takes back the lent shards. No task holds them, since none keeps them while it waits.
-    pub(crate) fn take_back(&self) -> Vec<Shard> {
-        self.lent.take()
+    /// Lends the shards to tasks, or takes them back. No task holds them, since none keeps them while it waits.
+    pub(crate) fn swap_shards(&self, core: &mut Core) {
+        core.swap_lent(&mut self.lent.borrow_mut());
     }
 
     /// Tells tasks that the node stops.
@@ -219,25 +209,24 @@ impl Drop for Running {
 pub(crate) struct ShardAccess {
     running: Running,
     core: usize,
-    /// The first of the core's shards.
-    first: u16,
 }
 
 impl ShardAccess {
-    pub(crate) fn new(tasks: &Rc<Tasks>, core: usize, first: u16) -> Self {
-        Self { running: Running::new(tasks), core, first }
+    pub(crate) fn new(tasks: &Rc<Tasks>, core: usize) -> Self {
+        Self { running: Running::new(tasks), core }
     }
 
     pub(crate) const fn core(&self) -> usize {
         self.core
     }
 
-    /// Whether some key of the core is locked, so that work on keys has to wait its turn.
-    pub(crate) fn has_locks(&self) -> bool {
-        self.running.0.are_locked.get()
+    /// True when work on a key of this core need not wait for its turn.
+    pub(crate) fn is_free(&self, token: Token, access: Access) -> bool {
+        let lent = self.running.0.lent.try_borrow().expect("a shard is used by one at a time");
+        lent.is_free(token, access)
     }
 
-    /// Runs `work` with a shard of the core, by its number in the node.
+    /// Runs `work` with the shard of a token of this core.
     ///
     /// # Errors
     ///
@@ -248,12 +237,12 @@ impl ShardAccess {
     /// When `work` calls `with_shard` again.
     pub(crate) fn with_shard<T>(
         &self,
-        index: u16,
+        token: Token,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<T, Error> {
         let tasks = &self.running.0;
         let mut lent = tasks.lent.try_borrow_mut().expect("a shard is used by one at a time");
-        let shard = lent.get_mut(usize::from(index - self.first)).ok_or(Error::Closed)?;
+        let shard = lent.shard_of(token).ok_or(Error::Closed)?;
         let shard = Used(shard);
         let result = work(shard.0);
         if shard.0.needs_turns() {

@@ -1,6 +1,7 @@
 //! [`Core`]: the state machine that a node and the simulator both drive.
 
 mod branches;
+mod lent;
 mod requests;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -27,6 +28,7 @@ use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
 
+pub use self::lent::LentShards;
 pub use self::transactions::{AtomicRequest, OnEnd};
 
 /// The parts from which a core is made.

@@ -9,16 +9,22 @@ use crate::account::Effort;
 use crate::commands::Flag;
 use crate::commands::failure::Failure;
 use crate::commit_queue::HeldAnswers;
-use crate::disk_queue::{QueueId, Waiting};
+use crate::disk_queue::{DiskQueue, QueueId, Waiting};
 use crate::error::Error;
 use crate::forward::{Answers, Requests};
 use crate::job::{Access, Job};
-use crate::locks::Gated;
+use crate::locks::{Gated, Locks};
 use crate::replication::Incoming;
 use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
+
+/// True when new work has to wait for earlier work on its key, or for a lock.
+#[inline]
+pub(super) fn must_wait(queue: &DiskQueue, locks: &Locks, token: Token, access: Access) -> bool {
+    queue.has(token) || locks.forbid(token, access)
+}
 
 impl Core {
     /// Runs the part of a request for one key, whichever core or node has to. If that is possible at once, the answer is
@@ -63,7 +69,7 @@ impl Core {
     /// True when new work on a key has to wait for its turn.
     #[inline]
     pub(super) fn is_taken(&self, token: Token, access: Access) -> bool {
-        self.disk_queue.has(token) || self.locks.forbid(token, access)
+        must_wait(&self.disk_queue, &self.locks, token, access)
     }
 
     fn run_later(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {

@@ -1,0 +1,51 @@
+//! A core's shards in the hands of the service's own tasks, while the core stands still.
+
+use gridkv_cluster::Token;
+
+use super::Core;
+use super::requests::must_wait;
+use crate::account::Account;
+use crate::disk_queue::DiskQueue;
+use crate::job::Access;
+use crate::locks::Locks;
+use crate::shard::Shard;
+
+/// The shards of a core, with all that says whether work on a key has to wait. Without a core it has no shards.
+pub struct LentShards {
+    shards: Vec<Shard>,
+    disk_queue: DiskQueue,
+    locks: Locks,
+    is_replicated: bool,
+}
+
+impl Default for LentShards {
+    fn default() -> Self {
+        let disk_queue = DiskQueue::new(0, Account::default());
+        Self { shards: Vec::new(), disk_queue, locks: Locks::default(), is_replicated: false }
+    }
+}
+
+impl LentShards {
+    /// The shard that owns a token, if it is here.
+    #[inline]
+    pub fn shard_of(&mut self, token: Token) -> Option<&mut Shard> {
+        self.shards.iter_mut().find(|shard| shard.range().contains(token))
+    }
+
+    /// True when the core would run this work at once: see [`Core::attempt`] and [`Core::start`].
+    #[inline]
+    pub fn is_free(&self, token: Token, access: Access) -> bool {
+        let is_gated = access == Access::Any && !self.locks.is_idle();
+        !(self.is_replicated || is_gated || must_wait(&self.disk_queue, &self.locks, token, access))
+    }
+}
+
+impl Core {
+    /// Lends the shards, or takes them back. In between the core gets no call.
+    pub fn swap_lent(&mut self, lent: &mut LentShards) {
+        std::mem::swap(self.shards.all_mut(), &mut lent.shards);
+        std::mem::swap(&mut self.disk_queue, &mut lent.disk_queue);
+        std::mem::swap(&mut self.locks, &mut lent.locks);
+        lent.is_replicated = self.replication.is_some();
+    }
+}
