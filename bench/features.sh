@@ -12,7 +12,7 @@ mkdir "$place/src"
 cp "$root/engine/examples/quickstart.rs" "$place/src/main.rs"
 cd "$place"
 
-for feature in minimal file lsm tls quic glommio scripts otlp all; do
+for feature in embedded lsm node tls quic glommio scripts otlp all; do
     # Cargo drops from it what a row does not need.
     cp "$root/Cargo.lock" .
     cat >Cargo.toml <<END

@@ -301,6 +301,7 @@ impl Blocking {
     /// # Errors
     ///
     /// As [`Handle::members`].
+    #[cfg(feature = "node")]
     pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
         self.read(self.handle.members())
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gridkv_cluster::topology::endpoint::Endpoint;
+#[cfg(feature = "node")]
 use gridkv_net::transport::Transport;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Backend, Durability, Eviction, RemovalCause};
@@ -170,6 +171,7 @@ impl Builder {
     /// Makes the engine a node of a cluster, where other nodes reach it at this address. The first node forms the
     /// cluster; the others [`join`](Builder::join) it. [`Handle::wait_ready`] returns when the node serves.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn cluster(mut self, address: SocketAddr) -> Self {
         self.config.cluster.address = Some(address);
         self
@@ -177,6 +179,7 @@ impl Builder {
 
     /// Joins the cluster of one of these nodes.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn join(mut self, nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
         let endpoint = |it: SocketAddr| Endpoint { host: it.ip().to_string(), port: it.port() };
         self.config.cluster.join = nodes.into_iter().map(endpoint).collect();
@@ -185,6 +188,7 @@ impl Builder {
 
     /// Keeps this many copies of each key, 1 to 16, in a cluster that this node forms; by default three.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn replicas(mut self, count: u8) -> Self {
         self.config.cluster.replica_count = count;
         self
@@ -193,6 +197,7 @@ impl Builder {
     /// Serves Redis clients at this address; port 0 chooses a free one. The option `listen` takes several, and
     /// paths of Unix-domain sockets: see [`Builder::set`].
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.config.listen = vec![address.into()];
         self
@@ -218,6 +223,7 @@ impl Builder {
 
     /// Adds a transport between nodes, or replaces the one with this name. The option `transport` chooses it.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn register_transport(mut self, name: &str, transport: Transport) -> Self {
         self.extensions.transports.register(name, transport);
         self

@@ -6,8 +6,10 @@
 
 mod address;
 mod cluster;
+#[cfg(feature = "node")]
 mod files;
 mod options;
+#[cfg(feature = "node")]
 pub(crate) mod rewrite;
 mod text;
 mod tls;

@@ -326,6 +326,7 @@ impl Handle {
     /// As [`Handle::get`], [`Error::LogFailed`] and [`Error::NotDurable`]; other shards may have been
     /// cleared.
     pub async fn clear(&self) -> Result<(), Error> {
+        #[cfg(feature = "node")]
         if self.is_replicated() {
             return self.clear_cluster().await;
         }
@@ -365,6 +366,12 @@ impl Handle {
     #[inline]
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
         self.node.token_keys.current().token(key)
+    }
+
+    /// Whether keys have copies on other nodes.
+    #[inline]
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.node.is_replicated()
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {

@@ -11,13 +11,19 @@ use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 
+#[cfg(feature = "node")]
 use crate::cluster::control::CONTROL_CORE;
+#[cfg(feature = "node")]
 use crate::cluster::redis_view::Copies;
+#[cfg(feature = "node")]
 use crate::cluster::status::{MemberStatus, Status, why_no_member};
 use crate::handle::Handle;
-use crate::metrics::{Totals, prometheus, write_cluster, write_taken};
+use crate::metrics::{Totals, prometheus};
+#[cfg(feature = "node")]
+use crate::metrics::{write_cluster, write_taken};
 use crate::runtime::executor::pause;
 use crate::runtime::{CoreState, Runtime};
+#[cfg(feature = "node")]
 use crate::server::commands::latency::taken;
 
 /// Interval between two checks whether the engine is ready.
@@ -155,6 +161,7 @@ impl Handle {
         };
         let lacks_quorum = cores.iter().any(|it| lacks_quorum(&it.unready));
         let mut lines = unready_lines(cores.into_iter().flat_map(|it| it.unready));
+        #[cfg(feature = "node")]
         match self.on_core(CONTROL_CORE, why_no_member).await {
             Ok(Some(why)) => lines.push(why),
             // The node is in a cluster, but its cores have yet to hear of it.
@@ -167,6 +174,7 @@ impl Handle {
                  log, then restart it"
             ));
         }
+        #[cfg(feature = "node")]
         if lacks_quorum {
             lines.extend(absent(&Status::collect(self).await?));
         }
@@ -177,6 +185,7 @@ impl Handle {
             health.degraded.push("draining: clients are to ask other nodes".to_owned());
         }
         if health.unready.is_empty() {
+            #[cfg(feature = "node")]
             health.degraded.extend(self.what_lacks().await?);
             health.degraded.extend(stuck);
             if is_full {
@@ -189,6 +198,7 @@ impl Handle {
     }
 
     /// Problems in the cluster while all requests are served.
+    #[cfg(feature = "node")]
     async fn what_lacks(&self) -> Result<Vec<String>, Error> {
         if !self.is_replicated() {
             return Ok(Vec::new());
@@ -273,6 +283,7 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::health`].
+    #[cfg(feature = "node")]
     pub async fn members(&self) -> Result<Vec<ClusterMember>, Error> {
         let members = Status::collect(self).await?.members.into_iter();
         let tell = |it: MemberStatus| ClusterMember {
@@ -300,7 +311,9 @@ impl Handle {
     pub(crate) async fn metrics_of(&self, has_cores: bool) -> Result<String, Error> {
         let totals = Totals::collect(self).await?;
         let mut text = prometheus(self, &totals, has_cores);
+        #[cfg(feature = "node")]
         write_taken(&mut text, &taken(self).await?);
+        #[cfg(feature = "node")]
         if self.is_replicated()
             && let Ok(status) = Status::collect(self).await
         {
@@ -351,6 +364,7 @@ fn look(runtime: &mut Runtime) -> CoreHealth {
 }
 
 /// Members that do not answer, one per line.
+#[cfg(feature = "node")]
 fn absent(status: &Status) -> Vec<String> {
     let of_member = |member: &MemberStatus| {
         let since = member.silent_seconds.map_or_else(String::new, |seconds| {

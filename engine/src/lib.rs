@@ -54,23 +54,28 @@
 //! or its core stops.
 
 #![deny(unsafe_code)]
+#![cfg_attr(not(feature = "node"), allow(unused, reason = "clients and clusters use these"))]
 
+#[cfg(feature = "node")]
 mod admin;
 mod batch;
 mod blocking;
 mod builder;
 mod changes;
 mod closure;
+#[cfg(feature = "node")]
 mod cluster;
 mod config;
 mod cpus;
 mod data;
 mod error;
+#[cfg(feature = "node")]
 mod events;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 mod handle;
 mod health;
+#[cfg(feature = "node")]
 mod listen;
 mod loads;
 mod local;
@@ -82,23 +87,32 @@ mod otlp;
 mod spin;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use gridkv_core::rdb;
 mod runtime;
+#[cfg(feature = "node")]
 mod server;
 mod settings;
 mod snapshot;
+#[cfg(feature = "node")]
 mod strangers;
+#[cfg(feature = "node")]
 mod tls;
 mod token_keys;
 mod typed;
 mod value;
 mod walk;
+#[cfg(not(feature = "node"))]
+mod without_node;
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
+#[cfg(feature = "node")]
 use crate::admin::Admin;
 use crate::node::start::Threads;
+#[cfg(not(feature = "node"))]
+use crate::without_node::{Admin, server};
 
 pub use gridkv_cluster::replication::Level as Consistency;
 pub use gridkv_cluster::replication::Why;
@@ -108,6 +122,7 @@ pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
+#[cfg(feature = "node")]
 pub use gridkv_net::transport;
 pub use gridkv_storage as storage;
 pub use gridkv_storage::directory::DirectoryError;
@@ -120,6 +135,7 @@ pub use crate::builder::Builder;
 pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
+#[cfg(feature = "node")]
 pub use crate::cluster::identity_files;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
@@ -174,7 +190,7 @@ impl Engine {
     fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
         let admin = address.map(|address| Admin::start(address, self.handle())).transpose()?;
         self.admin = admin;
-        if let Some(address) = self.admin_address() {
+        if let Some(address) = self.admin.as_ref().and_then(Admin::address) {
             self.handle().node().admin_address.get_or_init(|| address);
         }
         Ok(())
@@ -214,11 +230,13 @@ impl Engine {
 
     /// The first address and port for Redis clients, with the port that was chosen if 0 was asked for.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.threads.node.tcp_address()
     }
 
     /// All addresses for Redis clients that use no TLS.
+    #[cfg(feature = "node")]
     pub fn listen_addresses(&self) -> impl Iterator<Item = &ClientAddress> {
         let client_listeners = self.threads.node.client_listeners.iter();
         client_listeners.filter(|it| !it.is_secure).map(|it| &it.address)
@@ -226,12 +244,14 @@ impl Engine {
 
     /// The address for Redis clients that use TLS, with the port that was chosen if 0 was asked for.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn tls_address(&self) -> Option<SocketAddr> {
         self.threads.node.tls_listener.as_ref().map(|tls_listener| tls_listener.address)
     }
 
     /// The address that serves metrics, with the port that was chosen if 0 was asked for.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.admin.as_ref().and_then(Admin::address)
     }
@@ -239,6 +259,7 @@ impl Engine {
     /// Whether the node stops because another running process has the same identity, most likely
     /// started from a copy of its data directory.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn has_identity_conflict(&self) -> bool {
         self.threads.node.cluster.as_ref().is_some_and(|cluster| cluster.has_conflict())
     }
@@ -251,6 +272,7 @@ impl Engine {
 
     /// Whether a client has sent `SHUTDOWN`. The owner of the engine decides what follows.
     #[must_use]
+    #[cfg(feature = "node")]
     pub fn shutdown_requested(&self) -> bool {
         self.threads.node.shutdown_requested.load(Ordering::Acquire)
     }

@@ -7,12 +7,15 @@ use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+#[cfg(feature = "node")]
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::error::Error;
 use gridkv_storage::LogStats;
 
+#[cfg(feature = "node")]
 use crate::cluster::status::{PeerStatus, Status};
 use crate::handle::Handle;
+#[cfg(feature = "node")]
 use crate::runtime::latencies::{Sizes, Taken};
 use crate::runtime::waits::Waits;
 use crate::runtime::{Runtime, Snapshot};
@@ -141,6 +144,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     for (name, help, value) in gauges {
         metric(&mut out, name, "gauge", help, value);
     }
+    #[cfg(feature = "node")]
     write_access(&mut out, handle);
     metric(&mut out, "uptime_seconds", "gauge", "Time since the start.", uptime);
     write_sums(&mut out, totals);
@@ -198,6 +202,7 @@ fn stopped_count(handle: &Handle) -> u64 {
 }
 
 /// Writes whom the node has refused, and when its certificate ends.
+#[cfg(feature = "node")]
 fn write_access(out: &mut String, handle: &Handle) {
     let refused = |reason| handle.node().users.refusals.count(reason);
     let (help, count) = ("Wrong passwords.", refused(Reason::Login));
@@ -213,6 +218,7 @@ fn write_access(out: &mut String, handle: &Handle) {
 }
 
 /// Writes the metrics of the cluster, as this node sees it.
+#[cfg(feature = "node")]
 pub(crate) fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
     let help = "Whether all keys are served at quorum.";
     metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
@@ -226,6 +232,7 @@ pub(crate) fn write_cluster(out: &mut String, status: &Status, is_serving: bool)
 const PEER_COUNT_MAX: usize = 256;
 
 /// Writes what this node and each member say to each other.
+#[cfg(feature = "node")]
 fn write_peers(out: &mut String, peers: &[PeerStatus]) {
     type Value = fn(&PeerStatus) -> Option<f64>;
     #[expect(clippy::cast_precision_loss, reason = "as the reader of the metrics has them")]
@@ -305,6 +312,7 @@ const BUCKETS_MICROS: [u32; 16] = [
 ];
 
 /// Writes histograms of the time and size of requests, by kind of command.
+#[cfg(feature = "node")]
 pub(crate) fn write_taken(out: &mut String, taken: &Taken) {
     let name = "gridkv_request_seconds";
     let help = "Time from reading a request to sending its reply.";
@@ -324,6 +332,7 @@ pub(crate) fn write_taken(out: &mut String, taken: &Taken) {
     write_sizes(out, "reply_bytes", "Sizes of replies.", &taken.replies);
 }
 
+#[cfg(feature = "node")]
 fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
     let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} histogram");
     let mut count = 0;

@@ -2,6 +2,8 @@
 
 mod build;
 mod ending;
+#[cfg(feature = "node")]
+mod sockets;
 pub(crate) mod start;
 
 use std::net::SocketAddr;
@@ -11,6 +13,8 @@ use std::time::Instant;
 
 use event_listener::Event;
 use gridkv_cluster::WallTime;
+use gridkv_core::replication::ReplicationSetup;
+#[cfg(feature = "node")]
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
@@ -18,21 +22,31 @@ use gridkv_storage::read_index::IndexReader;
 
 use crate::changes::Followed;
 use crate::closure::OnRemoval;
+#[cfg(feature = "node")]
 use crate::cluster::reports::Reports;
+#[cfg(feature = "node")]
 use crate::cluster::start::ClusterNode;
 use crate::config::Config;
+#[cfg(feature = "node")]
 use crate::config::rewrite::Changed;
 use crate::cpus::Places;
+#[cfg(feature = "node")]
 use crate::events::Events;
+#[cfg(feature = "node")]
 use crate::listen::ClientListener;
 use crate::loads::Loads;
 use crate::runtime::fork::Process;
 use crate::runtime::mailbox::Port;
+#[cfg(feature = "node")]
 use crate::server::commands::Handler;
+#[cfg(feature = "node")]
 use crate::server::secure::TlsListener;
+#[cfg(feature = "node")]
 use crate::server::users::Users;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
+#[cfg(not(feature = "node"))]
+use crate::without_node::sockets;
 
 /// Each core has 128 receive buffers of 16 KiB: a pipeline of small requests fits into one, and a
 /// client that is silent holds none.
@@ -42,9 +56,11 @@ const RING: RingConfig =
 /// State shared by all cores of a node and all handles to it.
 pub(crate) struct Node {
     pub(crate) config: Config,
+    #[cfg(feature = "node")]
     pub(crate) changed: Changed,
     pub(crate) process: Process,
     /// The node's part in a cluster, if it is in one.
+    #[cfg(feature = "node")]
     pub(crate) cluster: Option<ClusterNode>,
     pub(crate) ports: Vec<Port>,
     pub(crate) layout: Layout,
@@ -53,8 +69,10 @@ pub(crate) struct Node {
     /// The processor of each core, by its number.
     pub(crate) places: Places,
     /// Where clients connect, in the order of each data ring's listeners.
+    #[cfg(feature = "node")]
     pub(crate) client_listeners: Vec<ClientListener>,
     /// The listener for clients that use TLS.
+    #[cfg(feature = "node")]
     pub(crate) tls_listener: Option<TlsListener>,
     pub(crate) started_at: Instant,
     /// Resident bytes of the process when all cores had started, without those of recovered
@@ -70,8 +88,10 @@ pub(crate) struct Node {
     /// Length of the longest value that any shard was ever given, unless all were small.
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) snapshots: Snapshots,
+    #[cfg(feature = "node")]
     pub(crate) events: Events,
     /// What the other members of the cluster say of themselves.
+    #[cfg(feature = "node")]
     pub(crate) reports: Reports,
     /// The latest changes, if the engine keeps them.
     pub(crate) followed: Option<Followed>,
@@ -91,16 +111,30 @@ pub(crate) struct Node {
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_requested: AtomicBool,
     /// By the places of their commands in the table.
+    #[cfg(feature = "node")]
     pub(crate) handlers: Vec<Option<Handler>>,
+    #[cfg(feature = "node")]
     pub(crate) scripts: ScriptRegistry,
     /// The users with their passwords and rights, and the log of refused commands. A change applies to all cores at
     /// once.
+    #[cfg(feature = "node")]
     pub(crate) users: Users,
     /// The filter for log messages.
     pub(crate) log: Mutex<String>,
 }
 
+#[cfg(feature = "node")]
 impl Node {
+    /// Whether keys have copies on other nodes.
+    #[inline]
+    pub(crate) const fn is_replicated(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    pub(crate) fn replication(&self) -> Option<ReplicationSetup> {
+        self.is_replicated().then(|| ClusterNode::replication(&self.config.cluster))
+    }
+
     /// Makes the node stop after it has left its cluster.
     pub(crate) fn stop_for_leaving(&self) {
         self.shutdown_requested.store(true, Ordering::Release);

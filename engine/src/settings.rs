@@ -56,11 +56,13 @@ impl Handle {
             refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
         }
         let place = |wanted: &str| changes.iter().position(|(name, _)| *name == wanted);
+        #[cfg(feature = "node")]
         if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
             let trusting = crate::cluster::trust::trusting(self.node(), &trial.cluster).await;
             let local = trusting.map_err(|why| Unchanged::Refused(at, why))?;
             self.on_all_cores(move |core| core.trust(&local)).await?;
         }
+        #[cfg(feature = "node")]
         if let Some(at) = place("password") {
             if self.node().cluster.as_ref().is_some_and(|it| it.shares_password(&trial.cluster)) {
                 tracing::warn!(
@@ -132,6 +134,7 @@ impl Engine {
                 Unchanged::Failed(error) => error.to_string(),
             })?;
         }
+        #[cfg(feature = "node")]
         if config.acl_file.is_some() && config.acl_file == present.acl_file {
             handle.node().users.load()?;
         }
@@ -172,6 +175,7 @@ fn apply(runtime: &mut Runtime, changes: &NewValues) {
     }
     let (limit, eviction, durability) =
         (settings.max_memory, settings.eviction, settings.durability);
+    #[cfg(feature = "node")]
     if durability != Durability::Commit
         && let Some(cluster) = &runtime.state.node.cluster
         && runtime.state.core.shards.have_logs()

@@ -341,6 +341,7 @@ impl Leader {
     }
 
     /// What this node has of its cluster's keys now; `None` without a cluster.
+    #[cfg(feature = "node")]
     fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
@@ -359,6 +360,11 @@ impl Leader {
             slots: Slot::all().filter(|slot| is_whole && has(slot)).collect(),
             cleared: state.topology.cleared(),
         }))
+    }
+
+    #[cfg(not(feature = "node"))]
+    const fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
+        Ok(None)
     }
 
     /// The part of a cluster's keys that this node has had from the start of the snapshot until now.

@@ -14,6 +14,7 @@ mod free_address;
 pub mod ring;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "transport")]
 pub mod transport;
 
 pub use self::free_address::free_address;

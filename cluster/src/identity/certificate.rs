@@ -17,7 +17,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::hex;
-use super::key::{Digest, Identity, PublicKey, SIGNATURE_BYTES};
+use super::key::{Digest, Identity, SIGNATURE_BYTES};
+use super::public_key::PublicKey;
 use super::{hash_name, is_cluster_name};
 
 /// Length of a certificate in bytes.

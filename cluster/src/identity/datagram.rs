@@ -62,7 +62,8 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::certificate::{CERTIFICATE_BYTES, Certificate};
 use super::introduction::take;
-use super::key::{Digest, KEY_BYTES, PublicKey, SIGNATURE_BYTES};
+use super::key::{Digest, SIGNATURE_BYTES};
+use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::{Mode, Security, Trust};
 use super::window::{Budget, Window};
 use super::{Local, Sender, hash_name};

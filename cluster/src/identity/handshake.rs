@@ -38,7 +38,8 @@ use std::mem;
 use x25519_dalek::{PublicKey as EphemeralPublic, StaticSecret};
 
 use super::introduction::{Hello, Introduction, Kind, decode_proof, encode_proof, take_signature};
-use super::key::{Digest, Identity, PublicKey};
+use super::key::{Digest, Identity};
+use super::public_key::PublicKey;
 use super::refusal::Refusal;
 use super::trust::{Mode, Security};
 use super::{Local, is_cluster_name};

@@ -29,7 +29,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::certificate::{CERTIFICATE_BYTES, Certificate};
-use super::key::{KEY_BYTES, PublicKey, SIGNATURE_BYTES};
+use super::key::SIGNATURE_BYTES;
+use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::Mode;
 use super::{CLUSTER_NAME_BYTES_MAX, is_cluster_name};
 

@@ -11,13 +11,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::hex;
+use super::{KEY_BYTES, PublicKey, hex};
 use crate::model::MemberId;
 
-/// Length of a public key and of a secret key, in bytes.
-pub const KEY_BYTES: usize = 32;
 /// Length of a signature, in bytes.
 pub(super) const SIGNATURE_BYTES: usize = 64;
 
@@ -65,17 +62,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The public half of an [`Identity`]: 64 hexadecimal digits as text.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PublicKey(pub [u8; KEY_BYTES]);
-
 impl PublicKey {
-    /// The short form of the key: xxh3-64.
-    #[must_use]
-    pub fn id(&self) -> MemberId {
-        MemberId(xxh3_64(&self.0))
-    }
-
     /// True when the owner of this key has signed `digest`. Costs about 60 us, so make cheaper
     /// checks first.
     pub(super) fn has_signed(&self, digest: &Digest, signature: &[u8; SIGNATURE_BYTES]) -> bool {
@@ -83,18 +70,6 @@ impl PublicKey {
         VerifyingKey::from_bytes(&self.0)
             .and_then(|key| key.verify_strict(digest, &signature))
             .is_ok()
-    }
-}
-
-impl fmt::Display for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(&self.0))
-    }
-}
-
-impl fmt::Debug for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 
@@ -116,6 +91,8 @@ impl FromStr for PublicKey {
 
 #[cfg(test)]
 mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
     use super::*;
 
     #[test]

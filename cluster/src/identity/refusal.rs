@@ -5,7 +5,7 @@
 //! ends, and nothing else changes.
 
 use super::introduction::{self, DecodeError, VERSION};
-use super::key::PublicKey;
+use super::public_key::PublicKey;
 use super::trust::Distrust;
 
 /// Reason why a handshake has failed.

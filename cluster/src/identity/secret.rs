@@ -8,7 +8,8 @@
 use argon2::{Algorithm, Argon2, Params, Version};
 
 use super::hash_name;
-use super::key::{Identity, KEY_BYTES};
+use super::key::Identity;
+use super::public_key::KEY_BYTES;
 
 const CONTEXT: &str = "gridkv 1 salt of a cluster's secret";
 const MEMORY_KIB: u32 = 19 << 10;

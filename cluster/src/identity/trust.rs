@@ -5,7 +5,7 @@
 //! signature.
 
 use super::certificate::Certificate;
-use super::key::PublicKey;
+use super::public_key::PublicKey;
 
 /// Decides whether nodes prove their identity.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,8 +19,13 @@
 //! - [`resp`]: the protocol of clients; [`replies`]: the order of one client's replies; [`rdb`]: Redis' files
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "commands"),
+    allow(dead_code, unused_imports, reason = "only commands use these")
+)]
 
 pub mod account;
+#[cfg(feature = "commands")]
 pub mod acl;
 pub mod clock;
 pub mod commands;
@@ -33,12 +38,14 @@ pub mod glob;
 pub mod job;
 mod locks;
 pub mod machine;
+#[cfg(feature = "commands")]
 pub mod rdb;
 pub mod replication;
 pub mod replies;
 pub mod reply_to;
 pub mod request;
 pub mod resp;
+#[cfg(feature = "commands")]
 pub mod scripts;
 pub mod shard;
 pub mod shards;

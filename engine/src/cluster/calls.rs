@@ -64,11 +64,6 @@ impl Control {
 }
 
 impl Handle {
-    /// Whether keys have copies on other nodes.
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.node().cluster.is_some()
-    }
-
     /// The state of the cluster, as the control core knows it.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
         let cluster_state = self.on_core(CONTROL_CORE, |runtime| {

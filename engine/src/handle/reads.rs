@@ -128,8 +128,7 @@ impl Handle {
 
     #[inline]
     pub(crate) fn may_share(&self) -> bool {
-        !self.node.index_readers.is_empty()
-            && (self.node.cluster.is_none() || self.level == Level::One)
+        !self.node.index_readers.is_empty() && (!self.is_replicated() || self.level == Level::One)
     }
 
     /// Reads a key in this thread; `None` if its core has to be asked.

@@ -10,6 +10,7 @@ use gridkv_cluster::ShardRange;
 use gridkv_core::account::Unread;
 use gridkv_core::error::Outcome;
 use gridkv_core::machine::{Core, Setup};
+#[cfg(feature = "node")]
 use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::views::{RemovalListener, ViewOptions};
@@ -19,13 +20,13 @@ use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
 use super::{Node, RING};
-use crate::cluster::start::ClusterNode;
 use crate::config::RuntimeKind;
 use crate::data::Data;
 use crate::error::{OpenError, wrong};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::counters::Counters;
 use crate::runtime::hot_keys::HotKeys;
+#[cfg(feature = "node")]
 use crate::runtime::latencies::Latencies;
 use crate::runtime::rates::Rates;
 use crate::runtime::slowlog::Slowlog;
@@ -34,6 +35,7 @@ use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
 use crate::runtime::{CoreState, Runtime};
 use crate::server::Server;
+#[cfg(feature = "node")]
 use crate::server::session::ParsedRequests;
 use crate::{closure, cpus};
 
@@ -46,16 +48,12 @@ pub(super) fn build_core(
     data: Option<&Data>,
 ) -> Result<Runtime, OpenError> {
     let (mut ring, io) = open_io(id, node)?;
-    assert_eq!(
-        listeners.len(),
-        node.client_listeners.len(),
-        "a listener's number is its entrance's"
-    );
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
     let mut core =
         core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
+    #[cfg(feature = "node")]
     let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
     let unread = Unread::default();
     let now = Instant::now();
@@ -64,17 +62,22 @@ pub(super) fn build_core(
         id,
         node: Arc::clone(node),
         core,
+        #[cfg(feature = "node")]
         cluster: cluster.transpose()?.map(Box::new),
         ready: Vec::new(),
+        #[cfg(feature = "node")]
         link_events: Vec::new(),
         kept: Default::default(),
         unread: unread.clone(),
         io,
         settings: node.config.clone(),
         paused: None,
+        #[cfg(feature = "node")]
         feed: Default::default(),
+        #[cfg(feature = "node")]
         scripts: ScriptCache::default(),
         counters: Counters::default(),
+        #[cfg(feature = "node")]
         latencies: Latencies::new(now),
         queues: Queues::new(now),
         rates: Rates::new(now),
@@ -84,6 +87,7 @@ pub(super) fn build_core(
         tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
         turns,
         now,
+        #[cfg(feature = "node")]
         batch: ParsedRequests::new(),
     };
     Ok(Runtime { state, server: Server::new(ring, unread) })
@@ -124,7 +128,7 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         shards,
         waiting_bytes_max: config.waiting_limit,
         clock: Rc::new(SystemClock),
-        replication: node.cluster.as_ref().map(|_| ClusterNode::replication(&config.cluster)),
+        replication: node.replication(),
     });
     core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
     for shard in core.shards.iter_mut() {
@@ -189,7 +193,7 @@ fn open_store(
         disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
         memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
         eviction: config.eviction,
-        tombstones: if node.cluster.is_some() { Tombstones::Keep } else { Tombstones::Drop },
+        tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
         seed: node.started_wall.as_millis() ^ u64::from(index),
     };
     registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))

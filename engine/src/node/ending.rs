@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::TrySendError;
 
 use super::start::{LOOK, Threads};
+#[cfg(feature = "node")]
 use crate::cluster::control;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::{Message, Port};
@@ -23,22 +24,13 @@ impl Threads {
     /// replies.
     pub(super) fn drain(&self) {
         let deadline = Instant::now() + DRAIN_LIMIT;
-        let accompanied = self.node.cluster.as_ref().filter(|cluster| cluster.is_accompanied());
-        let mut must_leave = self.node.cluster.is_some();
-        if accompanied.is_some() {
-            self.hand_over(deadline);
-            must_leave = false;
-        }
+        #[cfg(feature = "node")]
+        self.leave_cluster(deadline);
         let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
         let is_over = |port: &Port| port.is_drained() || port.is_stopped();
         loop {
-            must_leave = must_leave && !control::try_post(&self.node, Runtime::leave);
             // A full mailbox only delays the message, and a core that has stopped needs none.
-            // Messages are handled in order, so the message that the node leaves its cluster must
-            // come before this one.
-            if !must_leave {
-                stale_cores.retain(|port| is_full(&port.try_post(Message::Stop)));
-            }
+            stale_cores.retain(|port| is_full(&port.try_post(Message::Stop)));
             if self.node.ports.iter().all(is_over) || Instant::now() >= deadline {
                 return;
             }
@@ -48,8 +40,12 @@ impl Threads {
 
     /// Hands this node's proposals over to another node, and tells the other members that it stops. Until all have
     /// heard it, they send requests whose outcome would be unknown if the node was gone.
-    fn hand_over(&self, deadline: Instant) {
-        let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
+    #[cfg(feature = "node")]
+    fn leave_cluster(&self, deadline: Instant) {
+        let Some(cluster) = &self.node.cluster else { return };
+        let is_accompanied = cluster.is_accompanied();
+        let mut stale_cores: Vec<&Port> =
+            self.node.ports.iter().filter(|_| is_accompanied).collect();
         while !stale_cores.is_empty() && Instant::now() < deadline {
             stale_cores.retain(|port| {
                 let tell = |runtime: &mut Runtime| {
@@ -67,7 +63,9 @@ impl Threads {
         while !control::try_post(&self.node, Runtime::leave) && Instant::now() < deadline {
             sleep(LOOK);
         }
-        sleep(HEARD_AFTER);
+        if is_accompanied {
+            sleep(HEARD_AFTER);
+        }
     }
 }
 

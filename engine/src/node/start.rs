@@ -14,27 +14,31 @@ use crossbeam_channel::Sender;
 use event_listener::Event;
 use futures_lite::FutureExt;
 use gridkv_cluster::TokenKey;
+#[cfg(feature = "node")]
 use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shard::SMALL_VALUE_BYTES;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
+#[cfg(feature = "node")]
 use gridkv_net::transport::Registry as Transports;
 use gridkv_storage::Registry;
 
 use super::Node;
 use super::build::{build_core, describe};
 use super::ending::is_full;
+use super::sockets::{SocketFile, Sockets};
 use crate::changes::Followed;
 use crate::closure::OnRemoval;
+#[cfg(feature = "node")]
 use crate::cluster::reports::Reports;
-use crate::cluster::start::{ClusterNode, check_alone};
 use crate::config::Config;
+#[cfg(feature = "node")]
 use crate::config::rewrite::Changed;
 use crate::data::{Data, random_secret};
 use crate::error::{OpenError, ShutdownError};
+#[cfg(feature = "node")]
 use crate::events::Events;
 use crate::handle::Handle;
-use crate::listen::{Listeners, SocketFile};
 use crate::loads::Loads;
 use crate::local::{Local, Service};
 use crate::metrics::resident_bytes;
@@ -44,8 +48,8 @@ use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
 use crate::runtime::{Runtime, pump};
+#[cfg(feature = "node")]
 use crate::server::commands::handlers;
-use crate::server::secure::TlsListener;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
 use crate::{cpus, spin};
@@ -63,6 +67,7 @@ pub(super) const LOOK: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct Extensions {
     pub(crate) registry: Registry,
+    #[cfg(feature = "node")]
     pub(crate) transports: Transports,
     pub(crate) services: Vec<Service>,
     pub(crate) on_removal: Option<OnRemoval>,
@@ -111,8 +116,8 @@ fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u
 }
 
 /// The key for computing tokens: the cluster's, or the data directory's, or a random one.
-fn token_key(cluster: Option<&ClusterNode>, data: Option<&Data>) -> TokenKey {
-    let kept = cluster.and_then(ClusterNode::kept_token_secret).map(TokenKey::new);
+fn token_key(of_cluster: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
+    let kept = of_cluster.map(TokenKey::new);
     let own = || data.map(|data| data.directory().token_key());
     kept.or_else(own).unwrap_or_else(|| TokenKey::new(random_secret()))
 }
@@ -139,38 +144,33 @@ impl Threads {
     /// [`OpenError`]; nothing is left running.
     pub(crate) fn start(
         mut config: Config,
-        Extensions { registry, transports, services, on_removal }: Extensions,
+        extensions: Extensions,
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
-        know_backend(&mut config, &registry)?;
+        know_backend(&mut config, &extensions.registry)?;
         let places = cpus::choose(&config.cores)?;
         let core_count = places.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
         check_descriptors(core_count)?;
-        let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
-        let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
-        let (client_listeners, Listeners { sockets, files }) = Listeners::open(&config, secure)?;
         let (ports, mailboxes) = ports(core_count)?;
-        // The address that other nodes send clients to: rather one without TLS.
-        let served = client_listeners.iter().find_map(|it| it.address.tcp());
         let started_wall = wall_time();
-        let cluster = match &data {
-            None => check_alone(&config).map(|()| None)?,
-            Some(data) => {
-                ClusterNode::open(&config, &transports, data.directory(), served, started_wall)?
-            }
-        };
+        let sockets = Sockets::open(&config, &extensions, data.as_deref(), started_wall)?;
+        let Extensions { registry, services, on_removal, .. } = extensions;
         let node = Arc::new(Node {
+            #[cfg(feature = "node")]
             changed: Changed::default(),
             process: Process::current(),
             followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
-            token_keys: TokenKeys::new(token_key(cluster.as_ref(), data.as_deref())),
-            cluster,
+            token_keys: TokenKeys::new(token_key(sockets.token_secret(), data.as_deref())),
+            #[cfg(feature = "node")]
+            cluster: sockets.cluster,
             ports,
             layout: Layout { shard_count, core_count },
             places,
-            client_listeners,
-            tls_listener,
+            #[cfg(feature = "node")]
+            client_listeners: sockets.client_listeners,
+            #[cfg(feature = "node")]
+            tls_listener: sockets.tls_listener,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
             admin_address: OnceLock::new(),
@@ -180,7 +180,9 @@ impl Threads {
             next_client_id: AtomicU64::new(1),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             snapshots: Snapshots::new(data.as_ref(), started_wall, config.snapshot_every),
+            #[cfg(feature = "node")]
             events: Events::default(),
+            #[cfg(feature = "node")]
             reports: Reports::default(),
             index_readers: vec![
                 OnceLock::new();
@@ -194,15 +196,19 @@ impl Threads {
             is_portable: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             shutdown_requested: AtomicBool::new(false),
+            #[cfg(feature = "node")]
             handlers: handlers::by_place(),
+            #[cfg(feature = "node")]
             scripts: ScriptRegistry::default(),
+            #[cfg(feature = "node")]
             users: config.users()?,
             log: Mutex::new(config.log.clone()),
             config,
         });
         let hosted = is_host.then_some(core_count - 1);
-        let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files: files };
-        let hosted = threads.start_cores(mailboxes, &sockets, registry, services)?;
+        let mut threads =
+            Self { node, threads: Vec::new(), hosted, data, socket_files: sockets.files };
+        let hosted = threads.start_cores(mailboxes, &sockets.listeners, registry, services)?;
         threads.node.note_startup();
         Ok((threads, hosted))
     }
@@ -321,14 +327,15 @@ impl Threads {
             // A snapshot in progress could wait for a core that hangs.
             self.node.snapshots.finish();
         }
-        if let Some(cluster) = &self.node.cluster {
-            cluster.stop_listening();
-        }
         panicked.sort_unstable();
         panicked.dedup();
         let is_well = panicked.is_empty() && hung.is_empty();
-        if is_well && let Some(cluster) = &self.node.cluster {
-            cluster.note_settled();
+        #[cfg(feature = "node")]
+        if let Some(cluster) = &self.node.cluster {
+            cluster.stop_listening();
+            if is_well {
+                cluster.note_settled();
+            }
         }
         if is_well { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
     }

@@ -37,10 +37,13 @@ pub(crate) enum Message {
     /// Requests, answers or transactions of another core.
     Mail(Mail),
     /// Serve this client, accepted by another core; `true` if it uses TLS.
+    #[cfg(feature = "node")]
     Adopt(OwnedFd, bool, ClientAddress),
     /// Take over this connection of a peer, which asked for this shard.
+    #[cfg(feature = "node")]
     AdoptPeer(OwnedFd, SocketAddr, u16),
     /// The new state of the cluster.
+    #[cfg(feature = "node")]
     ClusterState(Box<ClusterState>),
     /// That core has stopped, and will not answer its requests.
     CoreStopped(usize),

@@ -32,10 +32,12 @@ pub(crate) mod executor;
 pub(crate) mod fork;
 pub(crate) mod host;
 pub(crate) mod hot_keys;
+#[cfg(feature = "node")]
 pub(crate) mod latencies;
 pub(crate) mod mailbox;
 pub(crate) mod pump;
 pub(crate) mod rates;
+#[cfg(feature = "node")]
 pub(crate) mod redaction;
 pub(crate) mod slowlog;
 pub(crate) mod spikes;
@@ -50,9 +52,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gridkv_core::account::{Kept, Owner, Unread};
+#[cfg(feature = "node")]
 use gridkv_core::acl::User;
 use gridkv_core::machine::{Core, QueueLengths};
 use gridkv_core::replication::Lookups;
+#[cfg(feature = "node")]
 use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
@@ -60,18 +64,23 @@ use gridkv_storage::{LogStats, Stats};
 use self::clock::wall_time;
 use self::counters::Counters;
 use self::hot_keys::HotKeys;
+#[cfg(feature = "node")]
 use self::latencies::{Begun, Latencies};
 use self::rates::{PerSecond, Rates};
+#[cfg(feature = "node")]
 use self::redaction::shown_words;
 use self::slowlog::{LogKind, Slowlog};
 use self::tasks::{ShardAccess, Tasks};
 use self::turns::{Longest, Turns};
 use self::waits::Queues;
+#[cfg(feature = "node")]
 use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
 use crate::node::Node;
 use crate::server::Server;
+#[cfg(feature = "node")]
 use crate::server::feed::Feed;
+#[cfg(feature = "node")]
 use crate::server::session::{Client, ParsedRequests};
 
 /// The sizes of a request and its reply.
@@ -100,10 +109,12 @@ pub(crate) struct CoreState {
     /// Bytes of replies that clients have not read.
     pub(crate) unread: Unread,
     /// The core's connections to other nodes.
+    #[cfg(feature = "node")]
     pub(crate) cluster: Option<Box<Cluster>>,
     /// Descriptors that the data ring has found ready.
     pub(crate) ready: Vec<u32>,
     /// Events on connections to other nodes.
+    #[cfg(feature = "node")]
     pub(crate) link_events: Vec<LinkEvent>,
     /// Runs the stores' disk operations.
     pub(crate) io: IoPort,
@@ -112,9 +123,12 @@ pub(crate) struct CoreState {
     /// Set while clients are paused.
     pub(crate) paused: Option<Paused>,
     /// Clients that subscribe to changes.
+    #[cfg(feature = "node")]
     pub(crate) feed: Feed,
+    #[cfg(feature = "node")]
     pub(crate) scripts: ScriptCache,
     pub(crate) counters: Counters,
+    #[cfg(feature = "node")]
     pub(crate) latencies: Latencies,
     pub(crate) queues: Queues,
     pub(crate) rates: Rates,
@@ -126,6 +140,7 @@ pub(crate) struct CoreState {
     pub(crate) turns: Rc<Turns>,
     pub(crate) now: Instant,
     /// Buffer for the requests that are parsed together.
+    #[cfg(feature = "node")]
     pub(crate) batch: ParsedRequests,
 }
 
@@ -134,6 +149,11 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl CoreState {
+    #[cfg(feature = "node")]
+    fn has_more_for_subscribers(&self) -> bool {
+        self.feed.has_more()
+    }
+
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
@@ -152,6 +172,7 @@ impl CoreState {
     }
 
     /// The accounts for what is kept for a client between its requests.
+    #[cfg(feature = "node")]
     pub(crate) fn owner(&mut self, user: &User) -> Owner {
         let name = (!user.is_free()).then_some(&user.name[..]);
         self.kept.owner(name, self.settings.input_limit)
@@ -159,6 +180,7 @@ impl CoreState {
 
     /// Logs a request that was slow or large, with these arguments.
     #[cold]
+    #[cfg(feature = "node")]
     fn remember(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
         let len = self.settings.slowlog_len;
@@ -166,6 +188,7 @@ impl CoreState {
     }
 
     /// Logs a request if it took too long.
+    #[cfg(feature = "node")]
     pub(crate) fn note_time(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold) {
             self.remember(LogKind::Slow, micros(took), &shown_words(arguments), client);
@@ -174,6 +197,7 @@ impl CoreState {
 
     /// Logs a request if it, or its reply, is large.
     #[inline]
+    #[cfg(feature = "node")]
     pub(crate) fn note_sizes(
         &mut self,
         Sizes { request_bytes, reply_bytes }: Sizes,
@@ -201,6 +225,7 @@ impl CoreState {
     }
 
     /// Logs a request if it has waited too long, and is the first in this turn.
+    #[cfg(feature = "node")]
     pub(crate) fn note_wait(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.has_waited_long(took) {
             self.slow_at = Some(self.now);
@@ -209,6 +234,7 @@ impl CoreState {
     }
 
     /// Called when a reply that has come later is complete.
+    #[cfg(feature = "node")]
     pub(crate) fn complete(&mut self, begun: Begun, reply_bytes: usize, client: &Client) {
         let Some(command) = begun.command else { return };
         if self.hot_keys.is_large(reply_bytes)
@@ -322,6 +348,7 @@ impl Runtime {
     pub(crate) fn reset_stats(&mut self) {
         self.state.counters = Counters::default();
         self.state.turns.reset(self.state.now);
+        #[cfg(feature = "node")]
         self.state.latencies.reset();
         self.state
             .core

@@ -22,6 +22,7 @@ use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
 use crate::config::Idle;
+#[cfg(feature = "node")]
 use crate::server::accept::ClientSocket;
 use crate::spin::{self, AdaptiveSpin};
 
@@ -147,6 +148,7 @@ impl Pump<'_> {
             submitting = state.now.saturating_duration_since(self.ended_at);
             turns.note(Phase::Kernel, submitting);
         }
+        #[cfg(feature = "node")]
         state.latencies.begin_turn(state.now);
         let mut watch = Watch::start(state.now);
         state.core.shards.set_now(wall_time());
@@ -168,14 +170,10 @@ impl Pump<'_> {
         let has_turned = self.runtime.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
         self.runtime.show_changes();
+        let is_behind = self.send();
         let Runtime { state, server } = &mut *self.runtime;
-        server.visit_users(state);
-        server.tell_subscribers(state);
-        server.wake_if_room(state);
-        let node = &state.node;
-        let is_behind = state.core.post(|core, mail| node.ports[core].offer(mail));
-        server.flush(state);
         self.ended_at = watch.end(&turns, Phase::Replies);
+        #[cfg(feature = "node")]
         state.latencies.end_turn(self.ended_at);
         state.count_waits(self.ended_at);
         if has_served || taken.count > 0 || has_done || has_run || has_turned {
@@ -199,7 +197,23 @@ impl Pump<'_> {
             || self.many_expired
             || server.has_work()
             || state.tasks.have_done()
-            || state.feed.has_more()
+            || state.has_more_for_subscribers()
+    }
+
+    /// Sends mail to other cores, and replies to clients. Returns whether a mailbox had no room.
+    fn send(&mut self) -> bool {
+        let Runtime { state, server } = &mut *self.runtime;
+        #[cfg(feature = "node")]
+        {
+            server.visit_users(state);
+            server.tell_subscribers(state);
+            server.wake_if_room(state);
+        }
+        let node = &state.node;
+        let is_behind = state.core.post(|core, mail| node.ports[core].offer(mail));
+        #[cfg(feature = "node")]
+        server.flush(state);
+        is_behind
     }
 
     /// Ends the core in order: messages posted before the node quit are still handled, and answered
@@ -217,6 +231,7 @@ impl Pump<'_> {
         self.runtime.drain(now);
         self.runtime.show_changes();
         let Runtime { state, server } = &mut *self.runtime;
+        #[cfg(feature = "node")]
         server.flush(state);
         server.ring.turn(Wait::No).expect("the kernel knows the ring");
     }
@@ -287,7 +302,7 @@ impl Pump<'_> {
     fn has_mail(&self) -> bool {
         let may_go_on = !self.put_off.is_empty() && !self.runtime.state.core.is_full();
         may_go_on
-            || self.runtime.state.feed.has_more()
+            || self.runtime.state.has_more_for_subscribers()
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
@@ -387,18 +402,22 @@ impl Pump<'_> {
                 }
             }
             Message::Mail(Mail::Answers(batch)) => {
+                #[cfg(feature = "node")]
                 for (reply_slot, part, bytes) in state.core.take_answers(&batch) {
                     server.deliver(state, reply_slot, part, bytes);
                 }
                 server.wake_stalled(state);
             }
             Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
+            #[cfg(feature = "node")]
             Message::Adopt(socket, is_secure, address) => {
                 server.adopt(state, ClientSocket { socket, is_secure }, address);
             }
+            #[cfg(feature = "node")]
             Message::AdoptPeer(socket, address, target) => {
                 self.runtime.adopt_peer(socket, address, target);
             }
+            #[cfg(feature = "node")]
             Message::ClusterState(cluster_state) => self.runtime.on_cluster_state(*cluster_state),
             Message::CoreStopped(core) => {
                 state.core.on_stopped(core);
@@ -409,6 +428,7 @@ impl Pump<'_> {
             Message::Stop => {
                 self.is_stopping = true;
                 state.tasks.stop();
+                #[cfg(feature = "node")]
                 server.stop();
             }
         }
@@ -420,6 +440,7 @@ impl Pump<'_> {
         if !state.tasks.have_done() {
             return false;
         }
+        #[cfg(feature = "node")]
         for (reply_slot, reply) in state.tasks.take_done() {
             server.deliver_pieces(state, reply_slot, reply);
         }
@@ -436,10 +457,14 @@ impl Pump<'_> {
             state.hot_keys.tick(state.now);
             if state.id == 0 {
                 state.node.snapshots.keep_schedule(&state.node);
+                #[cfg(feature = "node")]
                 state.node.users.refusals.tick(state.now);
             }
+            #[cfg(feature = "node")]
             server.accept_again();
+            #[cfg(feature = "node")]
             server.check_timeouts(state);
+            #[cfg(feature = "node")]
             if state.paused.is_some_and(|it| it.until <= state.now) {
                 self.runtime.end_pause();
             }

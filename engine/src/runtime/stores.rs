@@ -9,6 +9,7 @@ use gridkv_core::views::SAMPLED_ONE_IN;
 
 use super::clock::wall_time;
 use super::{CoreState, Runtime};
+#[cfg(feature = "node")]
 use crate::cluster::replicas::Undelivered;
 
 impl CoreState {
@@ -34,8 +35,10 @@ impl CoreState {
 
     /// The longest time that the core may sleep before its stores need a turn; `None` for no limit.
     pub(crate) fn store_sleep_max(&self) -> Option<Duration> {
-        let links = self.cluster.as_ref().and_then(|cluster| cluster.due_at());
-        let due_at = links.into_iter().chain(self.core.poll_timeout()).min()?;
+        let due_at = self.core.poll_timeout().into_iter();
+        #[cfg(feature = "node")]
+        let due_at = due_at.chain(self.cluster.as_ref().and_then(|cluster| cluster.due_at()));
+        let due_at = due_at.min()?;
         // The clock of the loop has moved on since the turn began.
         Some(due_at.saturating_since(self.instant()))
     }
@@ -69,6 +72,7 @@ impl Runtime {
     }
 
     /// Carries out the outputs of the core, in order. Clients that are answered go on with their next requests.
+    #[cfg(feature = "node")]
     pub(crate) fn drain(&mut self, now: Now) {
         let mut undelivered = VecDeque::new();
         loop {

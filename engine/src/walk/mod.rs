@@ -4,6 +4,7 @@
 //! has grown. A key that exists from the first step to the last is found exactly once.
 
 pub(crate) mod ordered;
+#[cfg(feature = "node")]
 pub(crate) mod replicated;
 
 use std::collections::VecDeque;
@@ -270,12 +271,13 @@ async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
 }
 
 async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
-    if !handle.is_replicated() {
-        return step_own(handle, from, STEP_SLOTS, move |key| range.contains(key)).await;
+    #[cfg(feature = "node")]
+    if handle.is_replicated() {
+        let (mut keys, next) = replicated::step(handle, from, STEP_SLOTS, None).await?;
+        keys.retain(|key| range.contains(key));
+        return Ok((keys, next));
     }
-    let (mut keys, next) = replicated::step(handle, from, STEP_SLOTS, None).await?;
-    keys.retain(|key| range.contains(key));
-    Ok((keys, next))
+    step_own(handle, from, STEP_SLOTS, move |key| range.contains(key)).await
 }
 
 /// Starts a step of a walk on a core. It ends early when the receiver of its result is dropped.

@@ -9,7 +9,7 @@ use gridkv_core::shards::Shards;
 use gridkv_core::walk;
 use gridkv_storage::KeyRange;
 
-use super::{replicated, start_step};
+use super::start_step;
 use crate::handle::Handle;
 
 /// Keys that each shard is asked for in a step.
@@ -20,8 +20,9 @@ type OrderedStep = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 /// The next keys of a range; `None` when a store does not keep their order.
 pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
+    #[cfg(feature = "node")]
     if handle.is_replicated() {
-        return replicated::step_range(handle, range, STEP_KEYS).await;
+        return super::replicated::step_range(handle, range, STEP_KEYS).await;
     }
     step_own(handle, range, STEP_KEYS).await
 }

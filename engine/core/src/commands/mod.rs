@@ -13,17 +13,25 @@
 //! A command on one key is atomic. On one node, so are transactions, and `MGET`, `EXISTS` and `TOUCH` unless their
 //! values are very large. `MSET`, `DEL` and `UNLINK` are atomic for each key.
 
+#[cfg(feature = "commands")]
 pub mod absent;
+#[cfg(feature = "commands")]
 pub mod bits;
+#[cfg(feature = "commands")]
 pub(crate) mod conditional;
+#[cfg(feature = "commands")]
 pub(crate) mod dumps;
 pub(crate) mod each;
 pub mod failure;
+#[cfg(feature = "commands")]
 pub mod key_transaction;
 pub mod key_use;
+#[cfg(feature = "commands")]
 pub(crate) mod keys;
+#[cfg(feature = "commands")]
 pub mod multi_key;
 pub mod scope;
+#[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
+#[cfg(feature = "commands")]
 use super::bits::Combined;
 use super::failure::Failure;
 use super::{Command, Each, Flag, Run, text};
@@ -60,6 +61,7 @@ pub(crate) struct Memo {
     /// The start of its reply.
     reply_at: usize,
     /// Values that were combined.
+    #[cfg(feature = "commands")]
     pub(crate) combined: Combined,
 }
 

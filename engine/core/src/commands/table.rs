@@ -6,11 +6,12 @@ use super::key_use::{
     ADDS, APPENDS, ASKS, ByWords, CHANGES, COMBINES, COPIES, DELETES, InOrder, READS, RENAMES,
     RENAMES_NEW, SETS, TAKES, UPDATES, Uses,
 };
-use super::{
-    Command, Each, Flag, Keys, Run, bits, conditional, dumps, each, key_transaction, keys,
-    multi_key, strings,
+use super::{Command, Each, Flag, Keys, Run};
+#[cfg(feature = "commands")]
+use {
+    super::{bits, conditional, dumps, each, key_transaction, keys, multi_key, strings},
+    crate::scripts,
 };
-use crate::scripts;
 
 type Flags = &'static [Flag];
 
@@ -75,8 +76,13 @@ const fn unlisten(are_patterns: bool) -> Run {
     Run::Subscribe { begins: false, are_patterns }
 }
 
+/// A library that serves no clients has no commands.
+#[cfg(not(feature = "commands"))]
+pub static ALL: &[Command] = &[];
+
 /// All commands, containers and their subcommands (`container|subcommand`), by name: name, arity,
 /// keys (first, last, step), flags, group, first Redis version with it, how it runs, summary.
+#[cfg(feature = "commands")]
 #[rustfmt::skip]
 pub static ALL: &[Command] = &[
     command(("acl", -2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Container,

@@ -30,6 +30,7 @@ use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply, encode_command};
+#[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
 use crate::shard::Shard;
 use crate::shard::overlay::{KeyRecord, WriteSet, Written};
@@ -185,6 +186,7 @@ impl Transaction {
     }
 
     /// The requests as a client would send them.
+    #[cfg(feature = "commands")]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
         for (index, Queued { named, .. }) in self.requests.iter().enumerate() {
