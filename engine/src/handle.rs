@@ -25,6 +25,7 @@ use gridkv_storage::{LogStats, Stats};
 use crate::node::Node;
 use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
+use crate::runtime::tasks::check_yielding;
 use crate::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::{closure, spin};
 
@@ -519,6 +520,7 @@ impl Handle {
 
     pub(crate) async fn post(&self, core: usize, message: Message) -> Result<(), Error> {
         self.check_usable()?;
+        check_yielding().await?;
         self.node.ports[core].post(message).await.map_err(|_| self.stopped(core))
     }
 

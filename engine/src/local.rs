@@ -380,7 +380,9 @@ impl Local {
     }
 
     async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
-        self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await
+        let held = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
+        // The work is done, whatever keeps the call from waiting for its log.
+        held.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
     }
 }
 

@@ -33,6 +33,37 @@ const REST_MAX: Duration = Duration::from_millis(5);
 /// Steps that take longer are logged.
 const STEP_MAX: Duration = Duration::from_millis(2);
 
+/// A task that polls one call for this long, without a break, does not yield.
+const BLOCKED_AFTER: Duration = Duration::from_millis(200);
+
+thread_local! {
+    /// The number of steps that tasks of the service have begun on this thread.
+    static STEP_COUNT: Cell<u64> = const { Cell::new(0) };
+    static IS_IN_STEP: Cell<bool> = const { Cell::new(false) };
+}
+
+/// In a task of the service: yields once, to find out whether the task does. A `block_on` in it would keep the core from
+/// ever answering.
+///
+/// # Errors
+///
+/// [`Error::OnCore`] when the task does not yield.
+pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
+    let (step, mut is_polled, mut since) = (STEP_COUNT.get(), false, None);
+    std::future::poll_fn(move |context| {
+        if !IS_IN_STEP.get() || STEP_COUNT.get() != step {
+            return Poll::Ready(Ok(()));
+        }
+        if std::mem::replace(&mut is_polled, true)
+            && since.get_or_insert_with(Instant::now).elapsed() > BLOCKED_AFTER
+        {
+            return Poll::Ready(Err(Error::OnCore));
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+}
+
 /// Times each step of a task.
 fn timed<T>(
     turns: Rc<Turns>,
@@ -143,7 +174,15 @@ impl Tasks {
     pub(crate) fn spawn_service(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
         let running = Running::new(self);
         let work = async move {
-            work.await;
+            let mut work = std::pin::pin!(work);
+            let step = |context: &mut Context<'_>| {
+                STEP_COUNT.set(STEP_COUNT.get() + 1);
+                IS_IN_STEP.set(true);
+                let polled = work.as_mut().poll(context);
+                IS_IN_STEP.set(false);
+                polled
+            };
+            std::future::poll_fn(step).await;
             drop(running);
         };
         let work = timed(Rc::clone(&self.turns), Some("service"), work);

@@ -183,3 +183,17 @@ fn panicking_task_leaves_the_shard_unchanged() {
     assert_eq!(store.run_on("key", |shard| shard.get(b"key").map(|it| it.is_some())), Ok(Ok(true)));
     node.stop();
 }
+
+/// The core runs the task, so it could never answer.
+#[test]
+fn block_on_in_a_task_is_refused() {
+    use futures_lite::future::block_on;
+    let engine = gridkv::Engine::builder().storage("memory").open().unwrap();
+    let store = engine.handle();
+    let task = store.spawn_on("key", async |local| {
+        let blocked = block_on(local.handle().increment("key", 1));
+        (blocked, local.handle().increment("key", 1).await)
+    });
+    let results = block_on(async { task.await?.await }).unwrap();
+    assert_eq!(results, (Err(gridkv::Error::OnCore), Ok(1)));
+}
