@@ -1,8 +1,10 @@
 //! Walks and counts over keys that have copies on several nodes: see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
 use gridkv_core::walk::WalkStep;
 use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
@@ -18,10 +20,10 @@ pub(crate) async fn step(
     budget: usize,
     leaders: Option<&Leaders>,
 ) -> Result<WalkStep<Token>, Error> {
-    let (state, quorums) = (handle.cluster_state().await?, handle.node().config.cluster.quorums());
+    let quorums = handle.node().config.cluster.quorums();
     let is_led = |token| leaders.is_none_or(|leaders| leaders.is_own(token));
-    let mut step = ReplicatedStep::by_token(state, quorums, from, budget, is_led);
-    ask(handle, &mut step).await?;
+    let step =
+        ask(handle, |state| ReplicatedStep::by_token(state, quorums, from, budget, is_led)).await?;
     let (candidates, next) = step.finish(is_led)?;
     Ok((existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
@@ -32,9 +34,9 @@ pub(super) async fn step_range(
     range: &KeyRange,
     budget: usize,
 ) -> Result<Option<WalkStep<Vec<u8>>>, Error> {
-    let (state, quorums) = (handle.cluster_state().await?, handle.node().config.cluster.quorums());
-    let mut step = ReplicatedStep::by_key(state, quorums, range.clone(), budget);
-    ask(handle, &mut step).await?;
+    let quorums = handle.node().config.cluster.quorums();
+    let step =
+        ask(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget)).await?;
     if step.is_unordered() {
         return Ok(None);
     }
@@ -42,15 +44,26 @@ pub(super) async fn step_range(
     Ok(Some((existing(handle, candidates).await?, next.map(|(_, key)| key))))
 }
 
-async fn ask(handle: &Handle, step: &mut ReplicatedStep) -> Result<(), Error> {
-    while let Some((node, call)) = step.poll_call() {
-        match handle.call(node, call).await {
-            Ok(answer) => step.on_answer(node, answer),
-            Err(Error::Interrupted) => {}
-            Err(error) => return Err(error),
+/// Makes the calls of a step, and begins it anew if slots have moved meanwhile.
+async fn ask(
+    handle: &Handle,
+    begin: impl Fn(ClusterState) -> ReplicatedStep,
+) -> Result<ReplicatedStep, Error> {
+    const ATTEMPT_COUNT: usize = 16;
+    for _ in 0..ATTEMPT_COUNT {
+        let mut step = begin(handle.cluster_state().await?);
+        while let Some((node, call)) = step.poll_call() {
+            match handle.call(node, call).await {
+                Ok(answer) => step.on_answer(node, answer),
+                Err(Error::Interrupted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if !step.is_outdated(&handle.cluster_state().await?) {
+            return Ok(step);
         }
     }
-    Ok(())
+    Err(Error::NotApplied { why: Why::Refused(Reason::Epoch) })
 }
 
 async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec<u8>>, Error> {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Quorums, ReplicaState};
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::{Instant, NodeId, Token};
@@ -57,7 +58,9 @@ impl World {
                     step.on_answer(member, answer);
                 }
                 self.walks.step = Some((node, step));
-            } else if let Ok((shown, next)) = step.finish(|_| true) {
+            } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
+                && let Ok((shown, next)) = step.finish(|_| true)
+            {
                 walk.shown.extend(shown);
                 let Some((next, _)) = next else {
                     return self.walks.done.push(Walk { ended: self.now, ..walk });
@@ -68,9 +71,14 @@ impl World {
         self.walks.under_way = Some((walk, from));
     }
 
+    /// The state of the cluster, as a node knows it that runs.
+    fn cluster_state(&self, node: usize) -> Option<&ClusterState> {
+        self.nodes[node].process.as_ref().filter(|_| !self.nodes[node].is_paused)?.cluster_state()
+    }
+
     fn begin_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
         let node = self.walks.rng.usize(..self.nodes.len());
-        let state = self.nodes[node].process.as_ref()?.cluster_state()?.clone();
+        let state = self.cluster_state(node)?.clone();
         let (quorums, budget) =
             (Quorums { write: None, read: None }, self.walks.rng.usize(16..512));
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))

@@ -3,6 +3,9 @@
 //! A step asks at least as many replicas of its tokens as a read does. A key that all of them hold exists: at
 //! least one of them would know of an acknowledged deletion. A key that only some of them hold has to be read.
 //!
+//! A former replica forgets a slot as soon as it hears that the slot has moved, and still answers. So all members are
+//! asked while slots move, and a step in which copies have changed places is taken again.
+//!
 //! A [`ReplicatedStep`] is a leaf. Its driver repeats [`ReplicatedStep::poll_call`] and
 //! [`ReplicatedStep::on_answer`], and ends with [`ReplicatedStep::finish`].
 
@@ -59,7 +62,7 @@ impl ReplicatedStep {
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Walk { from: from.0, to: to.0, budget };
-        if state.topology.members.len() <= ASKED_COUNT_MAX {
+        if state.topology.members.len() <= ASKED_COUNT_MAX || state.topology.moving_count() > 0 {
             return Self::new(state, quorums, call(Token::MAX));
         }
         let sorted = |token| {
@@ -125,6 +128,23 @@ impl ReplicatedStep {
     /// True when a node does not keep keys in the order of their bytes, so that a step by key has no result.
     pub const fn is_unordered(&self) -> bool {
         self.is_unordered
+    }
+
+    /// True when a copy of the step's tokens is elsewhere in `state` than at its start, so that its answers may lack keys.
+    pub fn is_outdated(&self, state: &ClusterState) -> bool {
+        let (before, now) = (&self.state.placement, &state.placement);
+        let (from, end) = match self.call {
+            Call::Walk { from, .. } => {
+                (Token(from), self.stopped.as_ref().map(|(token, _)| *token))
+            }
+            _ => (Token::MIN, None),
+        };
+        let after_run = |token: &Token| before.run_end(*token).min(now.run_end(*token)).next();
+        let runs = std::iter::successors(Some(from), after_run);
+        state.topology.epoch != self.state.topology.epoch
+            && runs
+                .take_while(|token| end.is_none_or(|end| *token < end))
+                .any(|token| before.set(token).present() != now.set(token).present())
     }
 
     /// The keys whose tokens are wanted, in order, and the position from which to go on.
