@@ -28,7 +28,7 @@ const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// One thread's way to a store: it writes the key if told so, or else reads it.
-type Caller = Box<dyn FnMut(&[u8], bool) -> Result<Option<Vec<u8>>>>;
+type Caller = Box<dyn FnMut(&[u8], bool) -> Result<Option<Vec<u8>>> + Send>;
 type Store = Box<dyn Fn() -> Result<Caller> + Sync>;
 type Part = fn() -> Result<()>;
 
@@ -48,7 +48,11 @@ fn key(number: u64) -> [u8; 16] {
 }
 
 fn open(shared_bytes: usize, key_count: u64) -> Result<Engine> {
-    let engine = Engine::builder().storage("memory").shared_reads(shared_bytes).open()?;
+    open_with(Engine::builder().shared_reads(shared_bytes), key_count)
+}
+
+fn open_with(builder: gridkv::Builder, key_count: u64) -> Result<Engine> {
+    let engine = builder.storage("memory").open()?;
     let store = engine.handle().blocking();
     store
         .run_on("", move |shard| (0..key_count).try_for_each(|it| shard.set(&key(it), &VALUE)))??;
@@ -57,10 +61,10 @@ fn open(shared_bytes: usize, key_count: u64) -> Result<Engine> {
 }
 
 /// A store whose threads each use a clone of `shared`.
-fn store<S: Clone + Sync + 'static>(
+fn store<S: Clone + Send + Sync + 'static>(
     shared: S,
-    get: impl Fn(&S, &[u8]) -> Result<Option<Vec<u8>>> + Copy + Sync + 'static,
-    set: impl Fn(&S, &[u8]) -> Result<()> + Copy + Sync + 'static,
+    get: impl Fn(&S, &[u8]) -> Result<Option<Vec<u8>>> + Copy + Send + Sync + 'static,
+    set: impl Fn(&S, &[u8]) -> Result<()> + Copy + Send + Sync + 'static,
 ) -> Store {
     Box::new(move || {
         let own = shared.clone();
@@ -204,7 +208,12 @@ fn rate(store: &Store, load: Load) -> Result<f64> {
 fn threads() -> Result<()> {
     let (directory, with, without) =
         (tempfile::tempdir()?, open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?);
-    let mut stores = vec![("GridKV", gridkv(&with)), ("without `shared_reads`", gridkv(&without))];
+    let parked = open_with(Engine::builder().idle(gridkv::Idle::Park), KEY_COUNT)?;
+    let mut stores = vec![
+        ("GridKV", gridkv(&with)),
+        ("`idle = park`", gridkv(&parked)),
+        ("without `shared_reads`", gridkv(&without)),
+    ];
     stores.extend(peers(directory.path())?);
     header("1,000 calls a second", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
     for (name, thread_count, write_percent) in
@@ -216,18 +225,26 @@ fn threads() -> Result<()> {
     Ok(())
 }
 
+/// What a task calls.
+enum Call {
+    Get(Handle),
+    Increment(Handle),
+    Peer(Caller),
+}
+
 /// Times each call, with one reading of the clock in it.
-async fn task(store: Handle, increments: bool, until: Instant) -> Result<Histogram<u32>> {
+async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
     let (mut rng, mut latencies) = (Rng::new(), Histogram::new(2)?);
     loop {
         for _ in 0..16 {
             let (key, started) = (key(rng.u64(..KEY_COUNT)), Instant::now());
             if started > until {
                 return Ok(latencies);
-            } else if increments {
-                store.increment(&key[1..], 1).await?;
-            } else {
-                black_box(store.get(key).await?);
+            }
+            match &mut call {
+                Call::Get(store) => drop(black_box(store.get(key).await?)),
+                Call::Increment(store) => drop(store.increment(&key[1..], 1).await?),
+                Call::Peer(get) => drop(black_box(get(&key, false)?)),
             }
             latencies.record(started.elapsed().as_nanos().try_into()?)?;
         }
@@ -239,23 +256,28 @@ fn tasks() -> Result<()> {
     let (engine, runtime) =
         (open(SHARED_BYTES, KEY_COUNT)?, tokio::runtime::Builder::new_multi_thread().build()?);
     header("tasks of tokio", &["1,000 calls a second", "p50, ns", "p99, ns"]);
-    for (count, increments) in [(1, false), (256, false), (1, true), (16, true)] {
-        quiet_and_busy(
-            &format!("`{}` from {count}", if increments { "increment" } else { "get" }),
-            || {
-                let (until, mut all) = (Instant::now() + TIME, Histogram::<u32>::new(2)?);
-                let tasks: Vec<_> = (0..count)
-                    .map(|_| runtime.spawn(task(engine.handle(), increments, until)))
-                    .collect();
-                for task in tasks {
-                    all += runtime.block_on(task)??;
-                }
-                let [p50, p99] = [0.5, 0.99].map(|it| all.value_at_quantile(it) as f64);
-                Ok(vec![all.len() as f64 / TIME.as_secs_f64() / 1e3, p50, p99])
-            },
-        )?;
+    let measure = |name: &str, count: usize, call: &dyn Fn() -> Result<Call>| {
+        quiet_and_busy(&format!("{name} from {count}"), || {
+            let calls = (0..count).map(|_| call()).collect::<Result<Vec<_>>>()?;
+            let (started, mut all) = (Instant::now(), Histogram::<u32>::new(2)?);
+            let spawn = |call| runtime.spawn(task(call, started + TIME));
+            for task in calls.into_iter().map(spawn).collect::<Vec<_>>() {
+                all += runtime.block_on(task)??;
+            }
+            let [p50, p99] = [0.5, 0.99].map(|it| all.value_at_quantile(it) as f64);
+            Ok(vec![all.len() as f64 / TIME.as_secs_f64() / 1e3, p50, p99])
+        })
+    };
+    let directory = tempfile::tempdir()?;
+    let peers = peers(directory.path())?;
+    for count in [1, 256] {
+        measure("`get`", count, &|| Ok(Call::Get(engine.handle())))?;
+        for (name, store) in &peers {
+            measure(name, count, &|| store().map(Call::Peer))?;
+        }
     }
-    Ok(())
+    let increment = || Ok(Call::Increment(engine.handle()));
+    [1, 16].into_iter().try_for_each(|count| measure("`increment`", count, &increment))
 }
 
 fn on_core() -> Result<()> {
@@ -274,7 +296,9 @@ fn on_core() -> Result<()> {
             }
             Ok(started.elapsed().as_secs_f64() * 1e9 / f64::from(COUNT))
         };
-        row(name, || engines.iter().map(|it| it.handle().blocking().run_on("", run)?).collect())?;
+        quiet_and_busy(name, || {
+            engines.iter().map(|it| it.handle().blocking().run_on("", run)?).collect()
+        })?;
     }
     Ok(())
 }
@@ -286,7 +310,7 @@ fn large() -> Result<()> {
     header("10 M keys, 1,000 reads a second", &["with `shared_reads`", "without", "hits, %"]);
     for thread_count in [1, 8] {
         let load = Load { thread_count, write_percent: 0, key_count };
-        row(&format!("threads: {thread_count}"), || {
+        quiet_and_busy(&format!("threads: {thread_count}"), || {
             let (before, shared) = (hit_count()?, rate(&gridkv(&with), load)?);
             let percent = (hit_count()? - before) / (shared * 10.0 * TIME.as_secs_f64());
             Ok(vec![shared, rate(&gridkv(&without), load)?, percent])
