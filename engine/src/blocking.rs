@@ -17,7 +17,7 @@ use crate::health::{ClusterMember, Health};
 use crate::snapshot::{SnapshotError, SnapshotInfo};
 use crate::spin;
 use crate::value::ValueGuard;
-use crate::walk::{BlockingKeys, Page};
+use crate::walk::{BlockingKeys, ScanPage};
 
 /// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
 /// [`Error::OnCore`].
@@ -56,12 +56,16 @@ impl Blocking {
         Self { limit: Some(limit), ..self.clone() }
     }
 
-    /// Waits for a call that may change something.
+    /// Blocks until a call of this engine has ended, such as one of a [`Keyspace`](crate::Keyspace) or a
+    /// [`Typed`](crate::Typed).
     ///
     /// # Errors
     ///
-    /// [`Error::OnCore`], [`Error::TimedOut`], and the call's.
-    fn wait<T, E: From<Error>>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    /// Those of the call, and as [`Blocking::set`].
+    pub fn wait<T, E: From<Error>>(
+        &self,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         self.wait_or(Outcome::Unknown, call)
     }
 
@@ -292,7 +296,7 @@ impl Blocking {
     /// # Errors
     ///
     /// As [`Handle::scan`].
-    pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<Page, Error> {
+    pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         self.read(self.handle.scan(from, prefix))
     }
 

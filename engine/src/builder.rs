@@ -63,8 +63,12 @@ impl Builder {
         self
     }
 
-    /// Divides the keys into this many shards; by default one per core. A data directory keeps its number, and no more cores
-    /// than that can share its keys. `gridkv restore` makes one with another number.
+    /// Divides the keys into this many shards, for good: no more cores than that can share them. `gridkv restore` makes a
+    /// directory with another number.
+    ///
+    /// By default there is one for each core, since more would divide the writes that share a sync. When a directory of
+    /// `file` is later opened with more cores, and is in no cluster, all records are first copied into that many shards;
+    /// without room for the copy it keeps its number.
     #[must_use]
     pub fn shards(mut self, count: u16) -> Self {
         self.config.shards = Some(count);
@@ -191,6 +195,22 @@ impl Builder {
     #[cfg(feature = "node")]
     pub fn replicas(mut self, count: u8) -> Self {
         self.config.cluster.replica_count = count;
+        self
+    }
+
+    /// Names this node in its cluster.
+    #[must_use]
+    #[cfg(feature = "node")]
+    pub fn node_id(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.config.cluster.node_name);
+        self
+    }
+
+    /// Sets whether nodes prove to each other who they are.
+    #[must_use]
+    #[cfg(feature = "node")]
+    pub fn cluster_security(mut self, security: crate::ClusterSecurity) -> Self {
+        self.config.cluster.security = security;
         self
     }
 

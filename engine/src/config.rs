@@ -187,6 +187,8 @@ pub struct Config {
     /// Work of a core that takes longer than this without a break is recorded for `LATENCY`; `None` for
     /// none.
     pub latency_threshold: Option<Duration>,
+    /// Whether a directory with fewer shards than cores gets more: no option, but set for the library.
+    pub is_resharded: bool,
     /// How long the backend keeps its records: no option, but set from [`Config::storage`] when the node is opened.
     pub retention: Retention,
     /// The cluster.
@@ -243,6 +245,7 @@ impl Default for Config {
             large_request: None,
             large_reply: None,
             latency_threshold: None,
+            is_resharded: false,
             retention: Retention::Disk,
             cluster: ClusterConfig::empty(),
             log: String::new(),
@@ -328,6 +331,7 @@ impl Config {
             cores: Cores::Count(1),
             is_pinned: false,
             shared_reads: Some(64 << 20),
+            is_resharded: true,
             ..Self::default()
         }
     }

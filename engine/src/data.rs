@@ -24,7 +24,7 @@ impl Data {
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
         let new = New { shard_count, segment_bytes: config.segment, token_secret };
-        let directory = Directory::open_or_create(&config.data, &new)?;
+        let mut directory = Directory::open_or_create(&config.data, &new)?;
         if let Some(asked) = config.shards
             && asked != directory.shard_count()
         {
@@ -57,6 +57,10 @@ impl Data {
                 probed.method
             }
         };
+        #[cfg(feature = "file")]
+        if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
+            add_shards(&mut directory, shard_count, method)?;
+        }
         tracing::info!(
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
@@ -85,6 +89,36 @@ impl Data {
             room: self.room.clone(),
         }
     }
+}
+
+/// Gives a directory of `file` a shard for each core, if it has fewer. Where that fails, the engine runs with those
+/// that it has.
+#[cfg(feature = "file")]
+fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<(), OpenError> {
+    use gridkv_storage::file::{Window, has_only_logs, restore};
+
+    // The records of a cluster's member have other tokens, and its deletions are still needed.
+    let was_member = directory.path().join(gridkv_storage::directory::TOPOLOGY).exists();
+    if count <= directory.shard_count() || was_member || !has_only_logs(directory) {
+        return Ok(());
+    }
+    tracing::info!(
+        from = directory.shard_count(),
+        to = count,
+        "copying all records into more shards"
+    );
+    let fill = |from: &Directory, to: &Directory| -> Result<(), Box<dyn std::error::Error>> {
+        let all = Window::up_to(gridkv_cluster::Version::MAX.timestamp);
+        let restored = restore(std::slice::from_ref(from), all, to, method)?;
+        if restored.damaged_count + restored.missing_count > 0 {
+            return Err("some records cannot be read: see `gridkv check`".into());
+        }
+        Ok(())
+    };
+    if let Err(error) = directory.reshard(count, fill)? {
+        tracing::warn!(%error, "the directory keeps its shards, so some cores have no keys");
+    }
+    Ok(())
 }
 
 /// A random secret for computing tokens.

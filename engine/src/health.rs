@@ -51,7 +51,7 @@ pub struct Health {
 
 /// The health of an engine, in one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum HealthVerdict {
     /// All is well.
     Ok,
     /// All requests are served, but something needs attention.
@@ -60,7 +60,7 @@ pub enum Verdict {
     Down,
 }
 
-impl Verdict {
+impl HealthVerdict {
     /// `ok`, `degraded` or `down`.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -84,11 +84,11 @@ impl fmt::Display for Health {
 impl Health {
     /// The health in one word.
     #[must_use]
-    pub const fn verdict(&self) -> Verdict {
+    pub const fn verdict(&self) -> HealthVerdict {
         match (self.unready.is_empty(), self.degraded.is_empty()) {
-            (false, _) => Verdict::Down,
-            (true, false) => Verdict::Degraded,
-            (true, true) => Verdict::Ok,
+            (false, _) => HealthVerdict::Down,
+            (true, false) => HealthVerdict::Degraded,
+            (true, true) => HealthVerdict::Ok,
         }
     }
 
@@ -318,13 +318,14 @@ impl Handle {
             && let Ok(status) = Status::collect(self).await
         {
             let verdict = self.health().await?.verdict();
-            write_cluster(&mut text, &status, verdict != Verdict::Down);
+            write_cluster(&mut text, &status, verdict != HealthVerdict::Down);
         }
         Ok(text)
     }
 
-    /// Cores that have stopped.
-    pub(crate) fn stopped_cores(&self) -> Vec<usize> {
+    /// [`Health::stopped_cores`], without asking a core.
+    #[must_use]
+    pub fn stopped_cores(&self) -> Vec<usize> {
         let ports = self.node().ports.iter().enumerate();
         ports.filter_map(|(core, port)| port.is_stopped().then_some(core)).collect()
     }

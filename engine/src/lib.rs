@@ -28,6 +28,7 @@
 //! | make a thread of the service a core | [`Builder::open_local`], [`LocalCore`] |
 //! | read, change and write in one step | [`Handle::update_with`] |
 //! | store its own types | [`Handle::typed`], [`Codec`], [`Handle::get_ref`] |
+//! | keep keys apart, and drop them at once | [`Handle::keyspace`], [`Handle::drop_keyspace`] |
 //! | use it as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
 //! | walk over keys | [`Handle::keys`], [`Handle::scan`] |
 //! | follow changes | [`Handle::changes`], [`Builder::change_log`] |
@@ -75,6 +76,7 @@ mod events;
 pub mod guide;
 mod handle;
 mod health;
+mod keyspaces;
 #[cfg(feature = "node")]
 mod listen;
 mod loads;
@@ -115,8 +117,8 @@ use crate::node::start::Threads;
 use crate::without_node::{Admin, server};
 
 pub use gridkv_cluster::replication::Level as Consistency;
-pub use gridkv_cluster::replication::Why;
-pub use gridkv_cluster::topology::Refusal;
+pub use gridkv_cluster::replication::Why as NotAppliedReason;
+pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
 pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
@@ -143,15 +145,16 @@ pub use crate::config::{
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
-pub use crate::health::{ClusterMember, Health, Verdict};
+pub use crate::health::{ClusterMember, Health, HealthVerdict};
+pub use crate::keyspaces::{Keyspace, KeyspaceEntries};
 pub use crate::local::{JoinHandle, Local};
 pub use crate::local_core::LocalCore;
 pub use crate::runtime::tasks::Stopping;
-pub use crate::settings::Reloaded;
+pub use crate::settings::ReloadReport;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::value::ValueGuard;
-pub use crate::walk::{BlockingKeys, Entries, Keys, Page};
+pub use crate::walk::{BlockingKeys, Entries, Keys, ScanPage};
 pub use gridkv_core::error::{Error, Outcome};
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Update, Versioned,
@@ -262,12 +265,6 @@ impl Engine {
     #[cfg(feature = "node")]
     pub fn has_identity_conflict(&self) -> bool {
         self.threads.node.cluster.as_ref().is_some_and(|cluster| cluster.has_conflict())
-    }
-
-    /// Whether a core has stopped after a panic. Its keys are not served; the others are.
-    #[must_use]
-    pub fn has_stopped_core(&self) -> bool {
-        self.threads.has_stopped_core()
     }
 
     /// Whether a client has sent `SHUTDOWN`. The owner of the engine decides what follows.

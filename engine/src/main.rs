@@ -308,7 +308,7 @@ fn run(
     let mut purger = Purger::new();
     while !is_asked.load(Ordering::Acquire)
         && !engine.shutdown_requested()
-        && !engine.has_stopped_core()
+        && engine.handle().stopped_cores().is_empty()
     {
         std::thread::sleep(LOOK);
         purger.tick();

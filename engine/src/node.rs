@@ -32,6 +32,7 @@ use crate::config::rewrite::Changed;
 use crate::cpus::Places;
 #[cfg(feature = "node")]
 use crate::events::Events;
+use crate::keyspaces::Keyspaces;
 #[cfg(feature = "node")]
 use crate::listen::ClientListener;
 use crate::loads::Loads;
@@ -45,8 +46,6 @@ use crate::server::secure::TlsListener;
 use crate::server::users::Users;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
-#[cfg(not(feature = "node"))]
-use crate::without_node::sockets;
 
 /// Each core has 128 receive buffers of 16 KiB: a pipeline of small requests fits into one, and a
 /// client that is silent holds none.
@@ -99,6 +98,7 @@ pub(crate) struct Node {
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
     pub(crate) on_removal: Option<OnRemoval>,
     pub(crate) loads: Loads,
+    pub(crate) keyspaces: Keyspaces,
     /// Notified when a core stops.
     pub(crate) core_stops: Event,
     /// Calls are refused once this is set.

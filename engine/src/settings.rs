@@ -85,7 +85,7 @@ impl Handle {
 /// The result of reading a configuration again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Reloaded {
+pub struct ReloadReport {
     /// Options that have their new values already.
     pub changed: Vec<&'static str>,
     /// Options that take their new values at the next start.
@@ -100,14 +100,14 @@ impl Engine {
     ///
     /// One line that names the option with an invalid value and the reason, in which case no option was changed; or the
     /// problem with the users' file, in which case the users stay as they were.
-    pub fn reload(&self, config: &Config) -> Result<Reloaded, String> {
+    pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
         let present = block_on(handle.on_core(0, |runtime| runtime.state.settings.clone()));
         let present = present.map_err(|error| error.to_string())?;
         // As at the start: a cache evicts though its file does not say so.
         let mut config = config.clone();
         config.set_retention(present.retention).map_err(|error| error.to_string())?;
-        let mut reloaded = Reloaded::default();
+        let mut reloaded = ReloadReport::default();
         let mut changes = NewValues::new();
         for option in OPTIONS {
             let (old, new) = (present.text(option.name), config.text(option.name));
@@ -207,7 +207,7 @@ mod tests {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
         let mut config =
             block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.clone())).unwrap();
-        assert_eq!(engine.reload(&config), Ok(Reloaded::default()));
+        assert_eq!(engine.reload(&config), Ok(ReloadReport::default()));
         config.set("max_memory", "64MiB").unwrap();
         config.set("log", "debug").unwrap();
         config.set("idle", "park").unwrap();

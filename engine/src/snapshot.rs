@@ -63,6 +63,7 @@ const RETRY: Duration = Duration::from_secs(10);
 
 /// A finished snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SnapshotInfo {
     /// Its name.
     pub name: String,

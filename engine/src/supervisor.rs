@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Handle, Verdict};
+use gridkv::{Engine, Handle, HealthVerdict};
 use sd_notify::NotifyState;
 
 /// Interval at which the node's health is checked.
@@ -46,7 +46,7 @@ impl Supervisor {
     pub(crate) fn tell(&mut self) {
         let Some(asked) = &self.asked else { return };
         while let Ok(health) = asked.answers.try_recv() {
-            if !self.is_ready && health.verdict() != Verdict::Down {
+            if !self.is_ready && health.verdict() != HealthVerdict::Down {
                 self.is_ready = true;
                 notify(&[NotifyState::Ready]);
             }

@@ -174,6 +174,7 @@ pub struct LogPosition(pub u64);
 
 /// A record could not be read. Others may still be readable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The disk has failed to read.
     #[error("cannot read {file} at {offset}: {reason}")]

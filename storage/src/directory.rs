@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! DIR/LOCK            locked by the process that uses the directory; holds the process id
-//! DIR/MANIFEST        the settings from the directory's creation; written once
+//! DIR/MANIFEST        the settings from the directory's creation
 //! DIR/MANIFEST.tmp    a manifest under way
 //! DIR/shard-0000/     a directory for each shard
+//! DIR/reshard*/       more shards under way: see `resharding.rs`
 //! DIR/snapshots/      a directory for each snapshot: see `snapshot.rs`
 //! DIR/identity.*      the identity of the node, which may exist before all else; kept by the engine
 //! DIR/topology        the node's view of its cluster; kept by the engine
@@ -18,13 +19,14 @@
 //! - One process uses a directory at a time: the lock belongs to a [`Directory`] for as long as it
 //!   lives, and ends with the process in any case.
 //!
-//! # Why the number of shards is fixed
+//! # Why the number of shards is kept
 //!
 //! Each shard owns a range of tokens, so with another number of shards almost every key would have
-//! another place. A snapshot can be restored into a directory with another number.
+//! another place. All records are copied for it: by restoring a snapshot, or by [`Directory::reshard`].
 
 mod lock;
 mod manifest;
+mod resharding;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -97,6 +99,7 @@ pub struct Directory {
 /// A directory cannot be used. Each message says what to do. The directory is unchanged, unless it
 /// was being created; the next attempt then begins again.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum DirectoryError {
     /// Another process uses the directory.
     #[error(
@@ -215,6 +218,7 @@ impl Directory {
     /// [`DirectoryError`].
     pub fn open_or_create(path: &Path, new: &New) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
+        resharding::finish(path)?;
         match read_manifest(path)? {
             Some(manifest) => {
                 let directory = Self::check(path, manifest, Some(lock))?;
@@ -236,6 +240,7 @@ impl Directory {
         // The manifest is checked before the lock, so that no lock file is created where no node has been.
         read_manifest(path)?.ok_or_else(absent)?;
         let lock = Lock::take(path)?;
+        resharding::finish(path)?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
         Self::check(path, manifest, Some(lock))
     }

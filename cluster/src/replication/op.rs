@@ -72,6 +72,7 @@ pub enum Outcome {
 
 /// Why an operation was not done, or may not have been.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Why {
     /// Too few replicas can be reached.
     #[error("{reachable} replicas can be reached and {needed} are needed")]

@@ -54,6 +54,7 @@ pub enum Change {
 /// Reason why a change cannot be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Archive, Serialize, Deserialize)]
 #[rkyv(archived = ArchivedRefusal, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[non_exhaustive]
 pub enum Refusal {
     /// The newcomer holds keys that the cluster does not have.
     #[error(

@@ -39,6 +39,9 @@ pub enum Error {
     /// A typed key or value could not be encoded or decoded, for this reason. Not applied.
     #[error("a key or value does not fit its type: {0}")]
     Codec(Box<str>),
+    /// A keyspace cannot be used, for this reason. Not applied.
+    #[error("keyspaces: {0}")]
+    Keyspace(Box<str>),
     /// The sum does not fit into 64 bits. Not applied.
     #[error("increment or decrement would overflow")]
     Overflow,
@@ -166,6 +169,7 @@ impl Error {
             | Self::ValueTooLarge { .. }
             | Self::NotAnInteger
             | Self::Codec(_)
+            | Self::Keyspace(_)
             | Self::Overflow
             | Self::WrongShard
             | Self::WrongTag

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::events::Events;
-use crate::health::{Health, Verdict};
+use crate::health::{Health, HealthVerdict};
 
 /// What was told last.
 pub(super) struct Verdicts {
-    verdict: Verdict,
+    verdict: HealthVerdict,
     /// The kinds of the reasons that were told since the verdict was `ok`.
     kinds: BTreeSet<String>,
     since: Instant,
@@ -16,21 +16,21 @@ pub(super) struct Verdicts {
 
 impl Verdicts {
     pub(super) fn new(now: Instant) -> Self {
-        Self { verdict: Verdict::Ok, kinds: BTreeSet::new(), since: now }
+        Self { verdict: HealthVerdict::Ok, kinds: BTreeSet::new(), since: now }
     }
 
     pub(super) fn look(&mut self, events: &Events, now: Instant, health: &Health) {
         let verdict = health.verdict();
         let before = std::mem::replace(&mut self.verdict, verdict);
-        if verdict == Verdict::Ok {
-            if before != Verdict::Ok {
+        if verdict == HealthVerdict::Ok {
+            if before != HealthVerdict::Ok {
                 let took = Duration::from_secs(now.saturating_duration_since(self.since).as_secs());
                 events.note(format!("OK again after {}", humantime::format_duration(took)));
             }
             self.kinds.clear();
             return;
         }
-        if before == Verdict::Ok {
+        if before == HealthVerdict::Ok {
             self.since = now;
         }
         let count = self.kinds.len();

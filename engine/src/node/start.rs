@@ -26,6 +26,7 @@ use gridkv_storage::Registry;
 use super::Node;
 use super::build::{build_core, describe};
 use super::ending::is_full;
+#[cfg(feature = "node")]
 use super::sockets::{SocketFile, Sockets};
 use crate::changes::Followed;
 use crate::closure::OnRemoval;
@@ -52,6 +53,8 @@ use crate::runtime::{Runtime, pump};
 use crate::server::commands::handlers;
 use crate::snapshot::Snapshots;
 use crate::token_keys::TokenKeys;
+#[cfg(not(feature = "node"))]
+use crate::without_node::sockets::{SocketFile, Sockets};
 use crate::{cpus, spin};
 
 /// Time that a core may take to leave its loop after the node has quit. A core checks in each turn.
@@ -156,6 +159,7 @@ impl Threads {
         let started_wall = wall_time();
         let sockets = Sockets::open(&config, &extensions, data.as_deref(), started_wall)?;
         let Extensions { registry, services, on_removal, .. } = extensions;
+        let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
         let node = Arc::new(Node {
             #[cfg(feature = "node")]
             changed: Changed::default(),
@@ -184,12 +188,10 @@ impl Threads {
             events: Events::default(),
             #[cfg(feature = "node")]
             reports: Reports::default(),
-            index_readers: vec![
-                OnceLock::new();
-                config.shared_reads.map_or(0, |_| shard_count.into())
-            ],
+            index_readers: vec![OnceLock::new(); reader_count],
             on_removal,
             loads: Loads::default(),
+            keyspaces: Default::default(),
             core_stops: Event::new(),
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
@@ -205,9 +207,8 @@ impl Threads {
             log: Mutex::new(config.log.clone()),
             config,
         });
-        let hosted = is_host.then_some(core_count - 1);
-        let mut threads =
-            Self { node, threads: Vec::new(), hosted, data, socket_files: sockets.files };
+        let (hosted, socket_files) = (is_host.then_some(core_count - 1), sockets.files);
+        let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files };
         let hosted = threads.start_cores(mailboxes, &sockets.listeners, registry, services)?;
         threads.node.note_startup();
         Ok((threads, hosted))
@@ -268,11 +269,6 @@ impl Threads {
     fn quit(&self) {
         self.node.quit.store(true, Ordering::Release);
         self.node.ports.iter().for_each(|port| port.bell().ring());
-    }
-
-    /// Whether a core has stopped by itself, after a panic.
-    pub(crate) fn has_stopped_core(&self) -> bool {
-        self.node.ports.iter().any(Port::is_stopped)
     }
 
     /// Stops accepting, sends the clients their replies, and ends the cores.

@@ -37,7 +37,8 @@ struct Rest {
 
 /// The result of one step of a walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+#[non_exhaustive]
+pub struct ScanPage {
     /// Keys, in no particular order. Empty pages are possible before the end.
     pub keys: Vec<Vec<u8>>,
     /// The position from which to go on; `None` after the last step.
@@ -76,7 +77,7 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::get`]; the step can be repeated.
-    pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<Page, Error> {
+    pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         let (mut keys, mut next) = (Vec::new(), from.token());
         while let Some(from) = next {
             let range = KeyRange::of_prefix(prefix.as_ref().to_vec());
@@ -84,10 +85,10 @@ impl Handle {
             keys.extend(found);
             next = after;
             if let Some(cursor) = after.and_then(Cursor::before) {
-                return Ok(Page { keys, next: Some(cursor) });
+                return Ok(ScanPage { keys, next: Some(cursor) });
             }
         }
-        Ok(Page { keys, next: None })
+        Ok(ScanPage { keys, next: None })
     }
 }
 

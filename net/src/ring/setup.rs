@@ -17,6 +17,7 @@ pub struct Config {
 
 /// The ring could not be set up. No resources are left behind.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum SetupError {
     /// The kernel or a seccomp profile forbids io_uring.
     #[error(

@@ -5,6 +5,7 @@ use super::Error;
 
 /// The reaction to a write that does not fit into `memory_bytes_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Eviction {
     /// The write is refused with [`Error::OutOfMemory`].
     Refuse,

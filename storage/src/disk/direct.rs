@@ -481,7 +481,7 @@ fn buffer_of(work: Work) -> Option<Buffer> {
 }
 
 /// The number of the log file with this name; `None` for other names.
-fn file_of(name: &str) -> Option<FileId> {
+pub(crate) fn file_of(name: &str) -> Option<FileId> {
     if name == FileId::CHECKPOINT.name() {
         return Some(FileId::CHECKPOINT);
     }

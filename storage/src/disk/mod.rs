@@ -24,6 +24,8 @@ use rkyv::util::AlignedVec;
 
 pub use self::bell::{Bell, BellRope};
 pub use self::direct::DirectDisk;
+#[cfg(feature = "file")]
+pub(crate) use self::direct::file_of;
 pub use self::port::{IoPort, Submission};
 pub use self::probe::{Probed, probe};
 #[cfg(feature = "file")]

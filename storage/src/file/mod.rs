@@ -76,7 +76,8 @@ use self::format::{Kind, record_bytes};
 use self::index::{Ident, Index, Indexed, Place};
 use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
-    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, read_copies, restore,
+    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, has_only_logs,
+    read_copies, restore,
 };
 use self::reads::Reads;
 pub use self::recover::{Damage, Recovered};

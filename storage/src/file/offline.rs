@@ -24,7 +24,7 @@ use crate::backend::{
     Tombstones,
 };
 use crate::directory::{Directory, SnapshotNote};
-use crate::disk::{BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedRoom, SyncMethod};
+use crate::disk::{BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedRoom, SyncMethod, file_of};
 
 /// Size of the cache in bytes, which is not needed without clients.
 const CACHE_BYTES: u64 = 64 << 10;
@@ -138,6 +138,16 @@ fn view(
     let extent = Extent { cut, is_offline: true };
     FileStorage::view(disk(&path)?, setup(directory, &path), &options(directory, range), extent)
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
+}
+
+/// True when the shards of a directory hold nothing but this backend's files: no records of another one.
+#[must_use]
+pub fn has_only_logs(directory: &Directory) -> bool {
+    let is_log = |entry: std::io::Result<std::fs::DirEntry>| {
+        entry.is_ok_and(|it| file_of(&it.file_name().to_string_lossy()).is_some())
+    };
+    (0..directory.shard_count())
+        .all(|index| std::fs::read_dir(directory.shard(index)).is_ok_and(|mut it| it.all(is_log)))
 }
 
 /// Verifies all data of one shard of a directory, values included. Changes nothing.
@@ -564,10 +574,13 @@ impl Target {
 
     fn close(&mut self) -> Result<(), OfflineError> {
         self.store.close();
-        if self.store.has_failed() {
-            let directory = self.directory.clone();
-            return Err(OfflineError::Write { directory, source: Error::LogFailed });
-        }
-        Ok(())
+        // A log without room has not failed: it waits, with the last records.
+        let is_whole = self.store.durable() >= self.store.appended();
+        let source = match self.store.has_failed() {
+            false if is_whole => return Ok(()),
+            false => Error::DiskFull,
+            true => Error::LogFailed,
+        };
+        Err(OfflineError::Write { directory: self.directory.clone(), source })
     }
 }

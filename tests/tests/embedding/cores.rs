@@ -176,7 +176,7 @@ fn panic_on(node: &Node, key: &str) {
     let result = store.set(key, POISON);
     assert_eq!(result, Err(Error::Interrupted));
     assert_eq!(Error::Interrupted.outcome(), Outcome::Unknown);
-    until("the core's end is known", || node.engine.has_stopped_core());
+    until("the core's end is known", || !node.engine.handle().stopped_cores().is_empty());
 }
 
 #[test]
@@ -399,4 +399,18 @@ fn cores_are_pinned_unless_told_otherwise() {
     let core = builder(SHAPES[1]).open_local().unwrap();
     assert_eq!(processors(), all);
     assert_eq!(core.shutdown(), Ok(()));
+}
+
+#[test]
+fn library_has_the_defaults_of_a_guest() {
+    let builder = || gridkv::Engine::builder().storage("memory");
+    let engine = builder().open().unwrap();
+    assert_eq!(
+        (engine.core_count(), engine.listen_address(), engine.admin_address()),
+        (1, None, None)
+    );
+    let allowed = || rustix::thread::sched_getaffinity(None).unwrap().count();
+    assert_eq!(engine.handle().blocking().run_on("", move |_| allowed()), Ok(allowed()));
+    let portable = builder().set("runtime", "portable").unwrap().open().unwrap();
+    assert_eq!(portable.runtime(), gridkv::RuntimeKind::Portable);
 }

@@ -295,7 +295,7 @@ fn two_engines_in_one_process_are_independent() {
     assert_eq!(first.get("key"), Ok(Some(b"first".to_vec())));
     assert_eq!(second.get("key"), Ok(Some(b"second".to_vec())));
     assert_eq!(second.set("key", POISON), Err(Error::Interrupted));
-    until("the second has ended", || other.has_stopped_core());
+    until("the second has ended", || !other.handle().stopped_cores().is_empty());
     assert_eq!(first.set("key", "still"), Ok(()));
     assert!(other.shutdown().is_err());
     assert_eq!(first.get("key"), Ok(Some(b"still".to_vec())));

@@ -126,7 +126,7 @@ fn local_cores_panic_spares_the_others() {
     };
     assert!(matches!(stopped, Error::CoreStopped { .. }));
     assert_eq!(asks.join().unwrap(), Err(Error::Interrupted));
-    assert!(core.engine().has_stopped_core());
+    assert_eq!(core.engine().handle().stopped_cores().len(), 1);
     if core.engine().core_count() > 1 {
         let mut keys = (0..).map(|number: usize| format!("key:{number}"));
         let elsewhere = keys.find(|key| !core.local().owns(key)).unwrap();

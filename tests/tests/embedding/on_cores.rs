@@ -79,7 +79,7 @@ fn task_panics_alone_and_survives_dropped_handle() {
     drop(block_on(store.spawn_on("key", |local| async move { local.set("key", "value").await })));
     let mut client = node.connect();
     until("it is written", || client.ask("GET key") == bulk("value"));
-    assert!(!node.engine.has_stopped_core());
+    assert!(node.engine.handle().stopped_cores().is_empty());
     node.stop();
 }
 
@@ -187,13 +187,12 @@ fn panicking_task_leaves_the_shard_unchanged() {
 /// The core runs the task, so it could never answer.
 #[test]
 fn block_on_in_a_task_is_refused() {
-    use futures_lite::future::block_on;
-    let engine = gridkv::Engine::builder().storage("memory").open().unwrap();
+    let engine = Engine::builder().storage("memory").open().unwrap();
     let store = engine.handle();
     let task = store.spawn_on("key", async |local| {
         let blocked = block_on(local.handle().increment("key", 1));
         (blocked, local.handle().increment("key", 1).await)
     });
     let results = block_on(async { task.await?.await }).unwrap();
-    assert_eq!(results, (Err(gridkv::Error::OnCore), Ok(1)));
+    assert_eq!(results, (Err(Error::OnCore), Ok(1)));
 }

@@ -120,10 +120,9 @@ fn value_of(state: u64) -> Vec<u8> {
 
 /// With one writer a key is linearizable if each read returns a state between the latest one that was seen before it,
 /// and the latest one that was begun (Lamport, "On interprocess communication", 1986). `SHARED_READS` sets their number.
-#[test]
-fn reads_are_linearizable_beside_writes_and_flushes() {
+#[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
+fn check_registers(node: Node, evicts: bool) {
     let read_count = std::env::var("SHARED_READS").map_or(600_000, |it| it.parse().unwrap());
-    let node = Node::open(builder(SHAPES[1]).shared_reads(16 << 10));
     let store = node.engine.handle().blocking();
     let registers: [Register; 16] = Default::default();
     let read = |key: u8| {
@@ -137,13 +136,20 @@ fn reads_are_linearizable_beside_writes_and_flushes() {
                 state
             },
         );
-        assert!((least..=begun.load(Ordering::SeqCst)).contains(&state), "{state} after {least}");
+        // An eviction ends a value as the next state would.
+        let most = begun.load(Ordering::SeqCst).next_multiple_of(if evicts { 2 } else { 1 });
+        assert!((least..=most).contains(&state), "{state} after {least}");
         seen.fetch_max(state, Ordering::SeqCst);
     };
     std::thread::scope(|scope| {
         let readers = [(); 3]
             .map(|()| scope.spawn(|| (0..read_count / 3).for_each(|_| read(fastrand::u8(..16)))));
-        while !readers.iter().all(|reader| reader.is_finished()) {
+        // A store that is emptied too soon would evict nothing.
+        let has_to_evict = || evicts && store.stats().unwrap().evicted_count == 0;
+        while !readers.iter().all(|reader| reader.is_finished()) || has_to_evict() {
+            if evicts {
+                store.set(fastrand::u32(..).to_le_bytes(), vec![0; 60_000]).unwrap();
+            }
             let (key, kind) = (fastrand::u8(..16), fastrand::u8(..64));
             let written =
                 if kind == 0 { &registers[..] } else { &registers[usize::from(key)..][..1] };
@@ -166,6 +172,18 @@ fn reads_are_linearizable_beside_writes_and_flushes() {
                 .for_each(|it| it.seen.store(it.begun.load(Ordering::SeqCst), Ordering::SeqCst));
         }
     });
-    assert!(store.stats().unwrap().shared_read_count > read_count / 10);
+    let stats = store.stats().unwrap();
+    assert!(stats.shared_read_count > read_count / 10 && (stats.evicted_count > 0) == evicts);
     node.stop();
+}
+
+#[test]
+fn reads_are_linearizable_beside_writes_and_flushes() {
+    check_registers(Node::open(builder(SHAPES[1]).shared_reads(16 << 10)), false);
+}
+
+#[test]
+fn reads_are_linearizable_beside_eviction() {
+    let builder = builder(SHAPES[1]).shared_reads(16 << 10).max_memory(600_000, Eviction::Random);
+    check_registers(Node::open(builder), true);
 }

@@ -332,6 +332,26 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
+/// Users other than root often have 64 KiB of it.
+#[test]
+fn node_serves_without_locked_memory() {
+    let limited = |program: &std::ffi::OsStr| {
+        let mut command = std::process::Command::new("setpriv");
+        // Root would ignore the limit.
+        if rustix::process::geteuid().is_root() {
+            command.args(["--bounding-set", "-ipc_lock", "--inh-caps", "-ipc_lock"]);
+        }
+        command.args(["prlimit", "--memlock=65536"]).arg(program);
+        command
+    };
+    if !limited("true".as_ref()).status().is_ok_and(|status| status.success()) {
+        return gridkv_tests::process::say("SKIPPED: setpriv and prlimit do not work here");
+    }
+    let mut program = Program::spawn(limited(path().as_ref()), &[]);
+    assert_eq!(program.connect().ask("SET key value"), ok());
+    assert_eq!(program.terminate().code(), Some(0));
+}
+
 /// What clients have set is there after a restart once it was written.
 #[test]
 fn rewritten_settings_survive_a_restart() {

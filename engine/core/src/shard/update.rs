@@ -26,6 +26,7 @@ pub struct Current<'a> {
 
 /// The decision of an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Update {
     /// Writes nothing.
     Keep,

@@ -22,7 +22,7 @@ use super::{SessionCall, TaskCall, parse_level};
 use crate::cluster::redis_view::{Node, RedisClusterView};
 use crate::cluster::status::Status;
 use crate::handle::Handle;
-use crate::health::Verdict;
+use crate::health::HealthVerdict;
 
 /// Index places that one step of a walk over a slot's keys looks at: one to two hundred keys. At the end
 /// of a slot, the rest of a step is spent on the keys behind it.
@@ -59,7 +59,7 @@ pub(crate) fn info(call: TaskCall) -> Task {
         let (status, redis_view) = redis_view(&call).await?;
         let counts = redis_view.counts;
         let health = call.handle.health().await?;
-        let state = if health.verdict() == Verdict::Down { "fail" } else { "ok" };
+        let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
         let lines = [
             "cluster_enabled:1".to_owned(),
             format!("cluster_state:{state}"),

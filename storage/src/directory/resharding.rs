@@ -1,0 +1,139 @@
+//! Gives a directory more shards.
+//!
+//! ```text
+//!   1. DIR/resharding/    a new directory is made and filled; after a crash it is removed
+//!   2. DIR/resharded/     its name from the moment at which it is complete; after a crash the rest is repeated
+//!   3. its shards replace those of DIR, one by one, and last its MANIFEST
+//! ```
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::{Directory, DirectoryError, MANIFEST, New, io, read_manifest, shard, sync_directory};
+
+const UNDER_WAY: &str = "resharding";
+const COMPLETE: &str = "resharded";
+
+impl Directory {
+    /// Replaces the shards by `shard_count` new ones, into which `fill` copies the records of the old ones, durably. No
+    /// store may be open. Snapshots stay.
+    ///
+    /// # Errors
+    ///
+    /// The inner error is that of `fill`, or of making its directory: this directory is unchanged, and can be used. After the
+    /// outer one it has to be opened again, and then has all records, in the old shards or in the new ones.
+    ///
+    /// # Panics
+    ///
+    /// Unless `shard_count` is larger than the present number.
+    pub fn reshard<E: From<DirectoryError>>(
+        &mut self,
+        shard_count: u16,
+        fill: impl FnOnce(&Self, &Self) -> Result<(), E>,
+    ) -> Result<Result<(), E>, DirectoryError> {
+        assert!(shard_count > self.shard_count(), "each old shard is replaced by a new one");
+        let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
+        let (new, place) =
+            (New { shard_count, segment_bytes, token_secret }, self.path.join(UNDER_WAY));
+        let filled = Self::create(&place, &new).map_err(E::from).and_then(|to| fill(self, &to));
+        if filled.is_ok() {
+            rename(&place, &self.path.join(COMPLETE))?;
+            sync_directory(&self.path)?;
+        }
+        finish(&self.path)?;
+        let absent = || DirectoryError::Absent { path: self.path.clone() };
+        self.manifest = read_manifest(&self.path)?.ok_or_else(absent)?;
+        Ok(filled)
+    }
+}
+
+/// Completes a resharding that has passed its second step, and removes one that has not. The directory is locked.
+pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
+    let complete = path.join(COMPLETE);
+    if let Some(manifest) = read_manifest(&complete)? {
+        for index in 0..manifest.shards {
+            let (new, old) = (shard(&complete, index), shard(path, index));
+            if new.try_exists().map_err(io("look at", &new))? {
+                remove(&old)?;
+                rename(&new, &old)?;
+            }
+        }
+        sync_directory(&complete)?;
+        sync_directory(path)?;
+        rename(&complete.join(MANIFEST), &path.join(MANIFEST))?;
+        sync_directory(path)?;
+    }
+    remove(&complete)?;
+    remove(&path.join(UNDER_WAY))
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
+    std::fs::rename(from, to).map_err(io("make", to))
+}
+
+fn remove(path: &Path) -> Result<(), DirectoryError> {
+    match path
+        .try_exists()
+        .and_then(|is_there| if is_there { std::fs::remove_dir_all(path) } else { Ok(()) })
+    {
+        Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn new(shard_count: u16) -> New {
+        New { shard_count, segment_bytes: 1 << 20, token_secret: [1; 16] }
+    }
+
+    /// A directory whose shards each have a file with this text.
+    fn made(path: &Path, shard_count: u16, text: &str) {
+        let directory = Directory::create(path, &new(shard_count)).unwrap();
+        (0..shard_count)
+            .for_each(|it| std::fs::write(directory.shard(it).join("log"), text).unwrap());
+    }
+
+    fn texts(directory: &Directory) -> Vec<String> {
+        let read = |index| std::fs::read_to_string(directory.shard(index).join("log")).unwrap();
+        (0..directory.shard_count()).map(read).collect()
+    }
+
+    #[test]
+    fn interrupted_resharding_is_whole_or_undone() {
+        for done_count in 0..=9 {
+            let place = tempfile::tempdir().unwrap();
+            let (path, complete) = (place.path(), place.path().join(COMPLETE));
+            made(path, 2, "old");
+            made(&path.join(UNDER_WAY), 3, "new");
+            let mut steps = vec![(Some(path.join(UNDER_WAY)), complete.clone())];
+            for index in 0..3 {
+                steps.push((None, shard(path, index)));
+                steps.push((Some(shard(&complete, index)), shard(path, index)));
+            }
+            steps.push((Some(complete.join(MANIFEST)), path.join(MANIFEST)));
+            steps.push((None, complete.clone()));
+            for (from, to) in &steps[..done_count] {
+                from.as_ref().map_or_else(|| remove(to), |from| rename(from, to)).unwrap();
+            }
+            let expected = if done_count == 0 { &["old"; 2][..] } else { &["new"; 3] };
+            assert_eq!(texts(&Directory::open(path).unwrap()), expected, "{done_count}");
+            assert!(!complete.exists() && !path.join(UNDER_WAY).exists());
+        }
+    }
+
+    #[test]
+    fn failed_resharding_changes_nothing() {
+        let place = tempfile::tempdir().unwrap();
+        made(place.path(), 1, "old");
+        let mut directory = Directory::open(place.path()).unwrap();
+        let refuse = |_: &Directory, to: &Directory| {
+            Err(DirectoryError::Cancelled { path: to.path.clone() })
+        };
+        assert!(directory.reshard(2, refuse).unwrap().is_err());
+        assert_eq!(texts(&directory), ["old"]);
+        assert!(!place.path().join(UNDER_WAY).exists());
+    }
+}

@@ -1,0 +1,60 @@
+//! A directory of the library on a larger machine.
+
+use std::time::Duration;
+
+use gridkv::{Engine, Expiry, SetOptions};
+
+#[test]
+fn directory_gets_a_shard_for_each_core() {
+    let place = tempfile::tempdir().unwrap();
+    let open = |cores| Engine::builder().cores(cores).data(place.path()).open().unwrap();
+    let (engine, keys) = (open(1), || (0..2_000).map(|number| format!("key-{number}")));
+    let store = engine.handle().blocking();
+    store.set("flushed", "v").unwrap();
+    store.clear().unwrap();
+    let batch = keys().fold(engine.handle().batch(), |batch, key| batch.set(key.clone(), key));
+    assert!(batch.run_blocking().iter().all(Result::is_ok));
+    store.delete("key-0").unwrap();
+    let expiring = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(3_600)));
+    store.set_with("key-1", "expires", expiring).unwrap();
+    let snapshot = store.snapshot(None).unwrap();
+    let before: Vec<_> = keys().map(|key| store.get_versioned(key).unwrap()).collect();
+    engine.shutdown().unwrap();
+
+    for cores in [2, 1] {
+        let engine = open(cores);
+        let store = engine.handle().blocking();
+        assert_eq!((engine.handle().shard_count(), store.stats().unwrap().key_count), (2, 1_999));
+        assert!(keys().map(|key| store.get_versioned(key).unwrap()).eq(before.iter().cloned()));
+        assert!(snapshot.path.join("MANIFEST").exists());
+        engine.shutdown().unwrap();
+    }
+}
+
+/// Without an ordered index it reads the keys from disk. It once did so for ever.
+#[test]
+fn prefix_walk_ends_after_a_restart() {
+    let place = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().cache(1 << 20).data(place.path()).open().unwrap();
+    let engine = open();
+    let keys = (0..100_000).map(|number| format!("session:{number:09}"));
+    let batch = keys.fold(engine.handle().batch(), |batch, key| batch.set(key, [7; 100]));
+    assert!(batch.run_blocking().iter().all(Result::is_ok));
+    engine.shutdown().unwrap();
+    let engine = open();
+    let found = engine.handle().blocking().keys().unwrap().prefix("session:00001234");
+    assert_eq!(found.map(Result::unwrap).count(), 10);
+}
+
+/// The backend `file` would find no records to copy.
+#[test]
+fn directory_of_another_backend_keeps_its_shards() {
+    let place = tempfile::tempdir().unwrap();
+    let builder = |storage| Engine::builder().storage(storage).data(place.path());
+    let engine = builder("lsm").open().unwrap();
+    engine.handle().blocking().set("key", "value").unwrap();
+    engine.shutdown().unwrap();
+    assert!(builder("file").cores(2).open().is_err());
+    let engine = builder("lsm").cores(2).open().unwrap();
+    assert_eq!(engine.handle().blocking().exists("key"), Ok(true));
+}
