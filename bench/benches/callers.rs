@@ -140,7 +140,11 @@ fn redis(socket: &std::path::Path) -> Option<Store> {
     Some(Box::new(move || {
         let mut connection = server.1.get_connection()?;
         Ok(Box::new(move |key, writes| {
-            Ok(if writes { connection.set(key, &VALUE[..])? } else { connection.get(key)? })
+            Ok(if writes {
+                connection.set(key, &VALUE[..]).map(|()| None)?
+            } else {
+                connection.get(key)?
+            })
         }))
     }))
 }

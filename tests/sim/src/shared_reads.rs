@@ -57,6 +57,7 @@ impl SharedReads {
             let counts =
                 matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
             assert!(is_own && counts, "a thread reads a copy that does not count");
+            assert!(replication.serves_alone(token), "a thread reads what its core would not");
         }
         let store = core.shards.of(token).store_mut();
         let is_same = match hit.value().expect("nothing is written meanwhile") {

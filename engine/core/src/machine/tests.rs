@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
-use gridkv_cluster::{ShardRange, TokenKey, Version, WallTime};
+use gridkv_cluster::{ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_storage::disk::{Faults, SharedRoom, SimulatedDisk};
 use gridkv_storage::file::{self, FileStorage};
+use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
 
 use super::*;
@@ -16,6 +17,7 @@ use crate::commands::{Command, table};
 use crate::request::RequestHeader;
 use crate::resp::Protocol;
 use crate::shard::dry_run::{DryRun, Effect};
+use crate::views::ViewOptions;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 const NOW: Now = Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) };
@@ -291,5 +293,25 @@ fn full_store_refuses_the_whole_transaction() {
         pair.settle();
         assert!(pair.replies[1].contains("because of: OOM"), "{}", pair.replies[1]);
         assert_eq!(pair.replies[2], "$1 1");
+    }
+}
+
+/// No change of a record tells of these, and the simulator has none by itself.
+#[test]
+fn changes_of_a_whole_shard_withdraw_its_records() {
+    let changes: [fn(&mut Shard); 3] = [
+        |shard| shard.set_durability(Durability::Commit),
+        |shard| assert!(shard.rekey(&TokenKey::new([2; TokenKey::BYTES]))),
+        |shard| assert_eq!(shard.forget(Token::MIN, Token::MAX, usize::MAX), None),
+    ];
+    for change in changes {
+        let (mut core, index) = (core(0, None), read_index(0));
+        let (reader, token) = (index.reader(), token_key().token(b"b"));
+        let shard = core.shards.of(token);
+        shard.open_views(ViewOptions { read_index: Some(index), ..ViewOptions::default() });
+        shard.publish(shard.key(b"b"));
+        assert!(reader.find(token, b"b").is_some());
+        change(shard);
+        assert!(reader.find(token, b"b").is_none());
     }
 }

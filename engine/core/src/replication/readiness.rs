@@ -82,7 +82,7 @@ impl Replication {
 /// Reads at level `one` in other threads.
 impl Replication {
     /// Whether this node would answer such a read from its own copy.
-    pub(crate) fn serves_alone(&self, token: Token) -> bool {
+    pub fn serves_alone(&self, token: Token) -> bool {
         self.is_sharing
             && self.coordinator.view().is_some_and(|view| view.own_copy(token).is_some())
     }
