@@ -208,7 +208,10 @@ impl Core {
     pub(super) fn send(&mut self, core: usize, step: TransactionStep) {
         match step {
             step if core != self.id => self.links.send(core, step),
-            TransactionStep::Visit(execution) => self.on_visit(execution),
+            TransactionStep::Visit(execution) => match self.attempt_visit(&execution) {
+                Some(progress) => self.report_done(execution, progress),
+                None => self.on_visit(execution),
+            },
             TransactionStep::Prepare(id, commit, from) => {
                 self.branches.on_prepare(id, commit, from);
             }
@@ -216,6 +219,27 @@ impl Core {
             TransactionStep::Commit(id, commit) => self.branches.on_commit(id, commit),
             TransactionStep::Report(report) => self.on_report(report),
         }
+    }
+
+    /// Runs another core's transaction at once, like one of a client here, if all of its keys are here and have no log.
+    fn attempt_visit(&mut self, execution: &Execution) -> Option<TransactionProgress> {
+        let Execution { id, transaction, access, stops, .. } = execution;
+        let is_plain = *access != Access::Any && transaction.declined_above.is_none();
+        if id.home == self.id || stops.len() > 1 || !is_plain || self.shards.have_logs() {
+            return None;
+        }
+        let mut progress = TransactionProgress::default();
+        let keys = transaction.keys().map(|(key, _)| key);
+        let run =
+            |shards: &mut Shards| transaction.resume(TransactionScope::core(shards), &mut progress);
+        self.attempt_on_keys(keys, *access, run)?.result.ok().map(|()| progress)
+    }
+
+    fn report_done(&mut self, mut execution: Box<Execution>, progress: TransactionProgress) {
+        execution.progress = progress;
+        let (TransactionId { home, number }, execution) = (execution.id, Some(execution));
+        let report = Report { number, failure: None, has_written: true, execution };
+        self.send(home, TransactionStep::Report(report));
     }
 
     fn on_report(&mut self, report: Report) {
