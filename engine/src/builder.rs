@@ -107,7 +107,7 @@ impl Builder {
     }
 
     /// Sets the memory for copies of records that callers read in their own threads: see [`Handle::get`]. By default
-    /// 64 MiB, which are taken as they are needed; 0 turns it off.
+    /// 64 MiB, which are taken as they are needed, in huge pages where the kernel has them; 0 turns it off.
     #[must_use]
     pub fn shared_reads(mut self, bytes: usize) -> Self {
         self.config.shared_reads = (bytes > 0).then_some(bytes.min(16 << 30));

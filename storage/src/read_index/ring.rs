@@ -291,6 +291,9 @@ impl IndexReader {
         let mut slots = bucket.iter().map(|slot| slot.load(Ordering::Acquire));
         let slot = slots.find(|slot| slot & !POSITION == tag)?;
         shared.rank(slot, load(&shared.oldest))?;
+        // The value is wanted next, and is fetched together with the key.
+        let address = shared.words_at(slot).as_ptr().addr();
+        [64, 128].into_iter().for_each(|offset| crate::processor::prefetch_line(address + offset));
         // Until the entry is known to be intact, its words may be anything.
         let (header, rest) = shared.words_at(slot).split_first_chunk::<HEADER_WORDS>()?;
         let [lengths, timestamp, expiry] = header.each_ref().map(load);

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::atomic::AtomicU64;
 
-use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
 /// They begin at a page, and so at a cache line.
 pub(super) struct Words {
@@ -21,10 +21,11 @@ pub(super) fn zeros(count: usize) -> Words {
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
     // SAFETY: a mapping at an address of the kernel's choice touches nothing that exists.
     let mapped = unsafe { mmap_anonymous(null_mut(), layout.size(), access, flags) };
-    Words {
-        address: mapped.unwrap_or_else(|_| handle_alloc_error(layout)).expose_provenance(),
-        count,
-    }
+    let mapped = mapped.unwrap_or_else(|_| handle_alloc_error(layout));
+    // Reads go anywhere in it, so with small pages most of them would miss the TLB. A kernel may refuse the advice.
+    // SAFETY: the advice changes no content, and is about the new mapping only.
+    let _ = unsafe { madvise(mapped, layout.size(), Advice::LinuxHugepage) };
+    Words { address: mapped.expose_provenance(), count }
 }
 
 impl Deref for Words {
