@@ -13,6 +13,9 @@ use super::roll_back::Copy;
 use super::stream::stream;
 use super::world::World;
 
+/// Time after which a node whose log has failed is restarted, even if that loses more than is promised.
+const DOOMED_MAX: Duration = Duration::from_secs(45);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Crash,
@@ -477,7 +480,7 @@ impl World {
         self.report.count("logs that have failed");
         let time = self.trouble.up_to(4_000);
         let run = self.nodes[node].run;
-        self.nodes[node].is_doomed = true;
+        (self.nodes[node].is_doomed, self.nodes[node].doomed_at) = (true, self.now);
         self.after(time, Event::Heal(Heal::Doomed(node, run)));
     }
 
@@ -506,7 +509,12 @@ impl World {
                 self.nodes[node].mend_disks();
             }
             Heal::Doomed(node, run) => {
-                if self.nodes[node].run == run && !self.may_stop(node) {
+                // The operator waits for a departure, and that for this node's log (seed 0xab64b).
+                let is_overdue = self.now > self.nodes[node].doomed_at + DOOMED_MAX;
+                let is_forced =
+                    self.nodes[node].run == run && is_overdue && self.departure.is_some();
+                self.options.is_within_promise &= !is_forced || self.may_stop(node);
+                if self.nodes[node].run == run && !is_forced && !self.may_stop(node) {
                     let time = Duration::from_millis(500);
                     self.after(time, Event::Heal(Heal::Doomed(node, run)));
                 } else if self.nodes[node].run == run && self.nodes[node].process.is_some() {

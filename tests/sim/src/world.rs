@@ -85,6 +85,7 @@ pub(super) struct Node {
     pub(super) is_starting: bool,
     /// True when its log has failed, and its end is scheduled.
     pub(super) is_doomed: bool,
+    pub(super) doomed_at: Instant,
     /// True when its disks were replaced by older copies, and the node has not noticed yet.
     pub(super) is_set_back: bool,
     /// True when some data on its disks is damaged: any of it may be missing until all copies are compared.
@@ -616,6 +617,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         late_count: 0,
         is_starting: false,
         is_doomed: false,
+        doomed_at: Instant::ZERO,
         is_set_back: false,
         is_rotten: false,
     }
