@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# What each feature of the crate `gridkv` adds to a program that embeds it: crates, and bytes of the stripped program.
+# What each feature of the crate `gridkv` adds to a program that embeds it: crates, bytes of the stripped program,
+# and processor time of the first build.
 #
-#   bench/features.sh            measures, and writes the rows of the table in README.md
-#   bench/features.sh --check    says whether that table has the right numbers of crates
+#   bench/features.sh [FEATURE..]    measures these, or all
+#   bench/features.sh --check        says whether the table in README.md has the right numbers of crates
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -12,7 +13,9 @@ mkdir "$place/src"
 cp "$root/engine/examples/quickstart.rs" "$place/src/main.rs"
 cd "$place"
 
-for feature in embedded lsm node tls quic glommio scripts otlp all; do
+features=(embedded lsm node tls quic glommio scripts otlp all)
+[ $# = 0 ] || [ "$1" = --check ] || features=("$@")
+for feature in "${features[@]}"; do
     # Cargo drops from it what a row does not need.
     cp "$root/Cargo.lock" .
     cat >Cargo.toml <<END
@@ -34,9 +37,8 @@ END
         }
         continue
     fi
-    CARGO_TARGET_DIR=target cargo build --quiet --release
-    bytes=$(stat --format %s target/release/embedder)
-    awk -v name="$feature" -v crates="$crates" -v bytes="$bytes" 'BEGIN {
-        printf "| `%s` | %d | %.1f |\n", name, crates, bytes / 1e6
-    }'
+    rm -rf target
+    TIMEFORMAT='%0U s user, %0S s system'
+    taken=$({ time CARGO_TARGET_DIR=target cargo build --quiet --release; } 2>&1)
+    echo "$feature: $crates crates, $(($(stat --format %s target/release/embedder) / 1000)) kB, $taken"
 done

@@ -38,6 +38,24 @@
 //! | add a custom backend | [`Builder::register_backend`] |
 //! | read how it works | [`guide`] |
 //!
+//! # What it costs and needs
+//!
+//! ```toml
+//! [dependencies]
+//! gridkv = { version = "0.1", default-features = false, features = ["embedded"] }
+//! ```
+//!
+//! `embedded` is the store for one process, in 68 crates. `node` adds Redis' clients, the admin port and clusters. It runs on
+//! Linux; io_uring needs 6.1. Keys have up to 64 KiB, values by default up to 16 MiB.
+//!
+//! | in memory, on two virtual processors | takes | beside |
+//! |---|---|---|
+//! | [`Handle::get`] of a key that was used recently | 0.4 us | dashmap 0.4, moka 0.6, fjall 1.6, redb 1.7 |
+//! | any other call: a hop to the key's core | 2 to 4 us; a wake-up more if that sleeps | Redis over a Unix socket 27 |
+//! | a call on the core: [`Handle::run_on`], [`Local`] | 0.3 to 0.4 us | |
+//!
+//! For a cache alone, moka or foyer is less to build; for ordered keys with transactions over any of them, take redb or fjall.
+//!
 //! # Failures
 //!
 //! Each [`Error`] says with [`Error::outcome`] whether a write may have taken effect. A panic in a closure or

@@ -14,6 +14,7 @@
 //! | `life` | start and end of nodes |
 //! | `process`, `effect` | one process of a node: its membership and its cores; what it wants done |
 //! | `driver` | gives one core its events, as the engine's loop does |
+//! | `walks` | a client that walks over all keys of the cluster |
 //! | [`standalone`] | a run of its own for each seed: one node with transactions, walks and snapshots |
 //! | `mail` | mail between the cores of a node |
 //! | `store` | the stores of its shards |
