@@ -37,7 +37,7 @@ macro_rules! links {
 [`Handle::update`]: crate::Handle::update
 [`Keys::prefix`]: crate::Keys::prefix
 [`Keys::range`]: crate::Keys::range
-[`Why`]: crate::Why
+[`NotAppliedReason`]: crate::NotAppliedReason
 [`Change`]: gridkv_cluster::topology::Change
 [`Config::lan`]: gridkv_cluster::swim::Config::lan
 [`HybridClock`]: gridkv_cluster::HybridClock
