@@ -24,6 +24,10 @@ impl Data {
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
         let new = New { shard_count, segment_bytes: config.segment, token_secret };
+        #[cfg_attr(
+            not(feature = "file"),
+            expect(unused_mut, reason = "only `file` gets more shards")
+        )]
         let mut directory = Directory::open_or_create(&config.data, &new)?;
         if let Some(asked) = config.shards
             && asked != directory.shard_count()

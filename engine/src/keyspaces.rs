@@ -24,7 +24,7 @@ use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
 
 use crate::data::random_secret;
 use crate::handle::Handle;
-use crate::walk::{Entries, Keys};
+use crate::walk::Entries;
 
 const CATALOG_KEY: &str = "gridkv:keyspaces";
 const KEY_PREFIX: &str = "gridkv:keyspace:";
@@ -354,10 +354,10 @@ impl Keyspace {
         self.handle.update_with(self.key_to_write(key.as_ref()).await?, change).await
     }
 
-    /// A walk over its keys that begin with `prefix`, with their values: see [`Keys::entries`].
+    /// A walk over its keys that begin with `prefix`, with their values: see [`Keys::entries`](crate::Keys::entries).
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
         let prefix = self.key_to_read(prefix.as_ref()).await?;
-        Ok(KeyspaceEntries(prefix.map(|prefix| Keys::entries(self.handle.keys().prefix(prefix)))))
+        Ok(KeyspaceEntries(prefix.map(|prefix| self.handle.keys().prefix(prefix).entries())))
     }
 }
 

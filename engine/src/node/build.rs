@@ -48,6 +48,8 @@ pub(super) fn build_core(
     data: Option<&Data>,
 ) -> Result<Runtime, OpenError> {
     let (mut ring, io) = open_io(id, node)?;
+    #[cfg(feature = "node")]
+    assert_eq!(listeners.len(), node.client_listeners.len(), "each listener has its socket");
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
     let mut core =

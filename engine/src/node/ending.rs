@@ -24,6 +24,7 @@ impl Threads {
     /// replies.
     pub(super) fn drain(&self) {
         let deadline = Instant::now() + DRAIN_LIMIT;
+        // Messages are handled in order, and a core has to leave its cluster before it stops.
         #[cfg(feature = "node")]
         self.leave_cluster(deadline);
         let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();

@@ -73,6 +73,7 @@ fn snapshot_beside_writes_shows_one_moment() {
         let key_count = restore(&info.path, &data, restored_shards);
         assert_eq!(key_count, 500 + 2 * COUNTER_COUNT as u64);
         let node = Node::open(reopened(2, &data).shards(restored_shards));
+        assert_eq!(node.engine.handle().shard_count(), restored_shards);
         let store = node.engine.handle().blocking();
         for number in 0..500 {
             let value = store.get(format!("steady:{number}")).unwrap().unwrap();
