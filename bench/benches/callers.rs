@@ -229,7 +229,7 @@ fn threads() -> Result<()> {
     Ok(())
 }
 
-/// What a task calls.
+/// The operation that a task repeats. Peers are called without an `await`.
 enum Call {
     Get(Handle),
     Increment(Handle),

@@ -142,7 +142,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// As [`Keyspace::get`].
+    /// Those of [`Handle::get`], and [`Error::Keyspace`] when a client has overwritten the catalog.
     pub async fn keyspaces(&self) -> Result<Vec<String>, Error> {
         Ok(self.catalog().await?.entries().map(|(_, name)| name.to_owned()).collect())
     }
@@ -154,7 +154,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// As [`Keyspace::set`].
+    /// Those of [`Handle::update`]. The drop is a write of the catalog, so a full disk refuses it: delete some keys first.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
         let was_there = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
@@ -277,7 +277,7 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Its name.
+    /// The name that [`Handle::keyspace`] was given.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -307,18 +307,19 @@ impl Keyspace {
         Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
     }
 
-    /// As [`Handle::get`].
+    /// The value of a key; `None` also while the keyspace does not exist. A read does not create it.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let Some(key) = self.key_to_read(key.as_ref()).await? else { return Ok(None) };
         self.handle.get(key).await
     }
 
-    /// As [`Handle::set`].
+    /// Sets a key to a value that does not expire. A write beside a drop may be dropped with the keyspace.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         self.handle.set(self.key_to_write(key.as_ref()).await?, value).await
     }
 
-    /// As [`Handle::set_with`].
+    /// Sets a key under a condition: see [`Handle::set_with`]. It creates the keyspace even if the condition fails. With a
+    /// durability of its own it first waits for [`Handle::sync`].
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -333,19 +334,19 @@ impl Keyspace {
         self.handle.set_with(key, value, options).await
     }
 
-    /// As [`Handle::delete`].
+    /// Deletes a key, and returns whether it had a value. It does not create the keyspace.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let catalog = self.handle.with_consistency(Level::Linearizable).catalog().await?;
         let Some(prefix) = catalog.prefix_of(&self.name) else { return Ok(false) };
         self.handle.delete([&prefix[..], key.as_ref()].concat()).await
     }
 
-    /// As [`Handle::increment`].
+    /// Adds `delta` to the integer under a key, and returns the sum. After a drop it counts from 0 again.
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         self.handle.increment(self.key_to_write(key.as_ref()).await?, delta).await
     }
 
-    /// As [`Handle::update_with`].
+    /// Changes a value in one step: see [`Handle::update_with`]. It creates the keyspace even if nothing is written.
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -366,7 +367,7 @@ impl Keyspace {
 pub struct KeyspaceEntries(Option<Entries>);
 
 impl KeyspaceEntries {
-    /// As [`Entries::next`].
+    /// The next key, without the keyspace's prefix, and its value. A walk that began before a drop may still show old keys.
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
         let Some(entries) = &mut self.0 else { return Ok(None) };
         let prefix_len = KEY_PREFIX.len() + ID_DIGITS + 1;

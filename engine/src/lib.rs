@@ -42,7 +42,7 @@
 //!
 //! ```toml
 //! [dependencies]
-//! gridkv = { version = "0.1", default-features = false, features = ["embedded"] }
+//! gridkv = { path = "../gridkv/engine", default-features = false, features = ["embedded"] }
 //! ```
 //!
 //! `embedded` is the store for one process, in 68 crates. `node` adds Redis' clients, the admin port and clusters. It runs on
@@ -51,10 +51,10 @@
 //! | in memory, on two virtual processors | takes | beside |
 //! |---|---|---|
 //! | [`Handle::get`] of a key that was used recently | 0.4 us | dashmap 0.4, moka 0.6, fjall 1.6, redb 1.7 |
-//! | any other call: a hop to the key's core | 2 to 4 us; a wake-up more if that sleeps | Redis over a Unix socket 27 |
-//! | a call on the core: [`Handle::run_on`], [`Local`] | 0.3 to 0.4 us | |
+//! | [`Handle::increment`]: a hop to the key's core, while that is awake | 2 to 4 us | a GET of Redis over a Unix socket 27 |
+//! | each `get` or `set` of a [`Shard`] within one [`Handle::run_on`] | 0.3 to 0.4 us | |
 //!
-//! For a cache alone, moka or foyer is less to build; for ordered keys with transactions over any of them, take redb or fjall.
+//! For a cache alone, look at moka, or at foyer, which spills to disk; for ordered keys with transactions over any of them, take redb or fjall.
 //!
 //! # Failures
 //!

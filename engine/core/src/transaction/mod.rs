@@ -1,7 +1,8 @@
 //! Requests that run as one: those between MULTI and EXEC, a script, or a command whose keys belong together.
 //!
 //! A transaction whose keys are on its client's core, unlocked and in memory runs at once; so does one that another
-//! core can run alone, without a log. Every other one takes the same way, by two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
+//! core can run alone, without a log. Every other one takes the same way, by two-phase locking (Eswaran et al., "The
+//! notions of consistency and predicate locks", 1976):
 //!
 //! ```text
 //!   lock and copy, core by core -> run once on the copies -> write and unlock, all cores at once -> reply
