@@ -58,7 +58,7 @@ const CUT_LIMIT: Duration = Duration::from_secs(10);
 /// Prefix of the names of scheduled snapshots.
 const SCHEDULED: &str = "auto-";
 
-/// Delay before a scheduled snapshot that could not be begun is tried again.
+/// Longest delay before a scheduled snapshot that could not be begun is tried again.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// A finished snapshot.
@@ -189,7 +189,7 @@ impl Snapshots {
             Ok(_) => every,
             Err(error) => {
                 tracing::warn!(%error, "a scheduled snapshot waits");
-                RETRY
+                every.min(RETRY)
             }
         };
         self.state().due_at = Some(Instant::now() + pause);
