@@ -10,16 +10,17 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use gridkv::{Engine, OpenError};
+use gridkv::Engine;
 
 const NODE_COUNT: u8 = 9;
 const KEY_COUNT: usize = 1_000;
 
-fn open(place: &Path, number: u8) -> Result<Engine, OpenError> {
+fn open(place: &Path, number: u8) -> Result<Engine, Box<dyn std::error::Error>> {
     let address = |number: u8| SocketAddr::from(([127, 0, 83, number], 7_380));
     let builder = Engine::builder().cores(1).storage("memory").cluster(address(number));
     let builder = if number == 1 { builder } else { builder.join([address(1)]) };
-    builder.data(place.join(number.to_string())).open()
+    // So many nodes on one machine wait for each other.
+    Ok(builder.set("request_timeout", "15s")?.data(place.join(number.to_string())).open()?)
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

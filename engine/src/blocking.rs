@@ -45,7 +45,7 @@ impl Blocking {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
-    /// let store = engine.handle().blocking().with_timeout(Duration::from_millis(50));
+    /// let store = engine.handle().blocking().with_timeout(Duration::from_secs(10));
     /// assert_eq!(store.get("key")?, None);
     /// # engine.shutdown()?;
     /// # Ok(())

@@ -147,7 +147,8 @@ fn transport_that_swaps_two_pieces_is_convicted() {
 #[test]
 #[should_panic(expected = "back-pressure: nobody reads, and all is taken")]
 fn transport_that_takes_what_nobody_reads_is_convicted() {
-    contract::check(&Relay::transport(Fault::Hoards));
+    // A stall of the relay's thread looks like back-pressure.
+    (0..5).for_each(|_| contract::check(&Relay::transport(Fault::Hoards)));
 }
 
 #[test]

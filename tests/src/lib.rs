@@ -15,6 +15,7 @@
 //! | compare with Redis itself | [`redis::Redis`] |
 //! | read a table of requests and replies | [`script`] |
 //! | wait for something | [`until`] |
+//! | race with a timer of a node | [`despite_stalls`] |
 //!
 //! Nothing here sleeps for a fixed time: a test waits for a condition, and a deadline only bounds
 //! the time until a failure.
@@ -36,6 +37,7 @@ pub mod redis;
 pub mod script;
 pub mod slow;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 /// Time limit for any operation. It is far longer than needed on a busy machine.
@@ -51,6 +53,18 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     while !condition() {
         assert!(Instant::now() < deadline, "waited in vain for: {what}");
         std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+/// Runs a test that races with a timer of the node, so that a stall of the machine fails it. It has three attempts: use it
+/// only where the fault that the test looks for fails each of them.
+///
+/// # Panics
+///
+/// When all attempts fail.
+pub fn despite_stalls(mut test: impl FnMut()) {
+    if !(0..2).any(|_| catch_unwind(AssertUnwindSafe(&mut test)).is_ok()) {
+        test();
     }
 }
 

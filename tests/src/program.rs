@@ -285,8 +285,8 @@ impl Drop for Program {
 pub fn page(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the admin port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("a time");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n")
-        .expect("it reads");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).expect("it reads");
     let mut text = String::new();
     stream.read_to_string(&mut text).expect("it answers");
     let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");

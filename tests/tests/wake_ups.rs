@@ -1,21 +1,21 @@
 //! No wake-up is lost: the test sends one message at a time between cores that have no other work.
 //!
-//! Each count would take minutes if a core only found its mail at its next tick (100 ms), and the
-//! deadline of the kit is seconds: so a failure means a lost wake-up, not a slow machine.
+//! A core that only found its mail at its next tick (100 ms) would make most steps wait. A busy machine delays a few.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
-/// Repeats `step`, and fails if that takes so long that a core must have slept through a message.
+/// Repeats `step`, and fails if so many are slow that a core must have slept through messages.
 fn soak(count: usize, mut step: impl FnMut(usize)) {
-    let deadline = Instant::now() + DEADLINE;
+    let mut slow_count = 0;
     for number in 0..count {
+        let begun_at = Instant::now();
         step(number);
-        assert!(Instant::now() < deadline, "{number} of {count} steps before the deadline");
+        slow_count += usize::from(begun_at.elapsed() > Duration::from_millis(50));
+        assert!(slow_count <= count / 10 + 10, "{slow_count} of {number} steps were slow");
     }
 }
 

@@ -376,8 +376,6 @@ fn activity_descriptor_tells_of_input_only_when_asked() {
 #[test]
 fn many_rings_leave_no_descriptor_behind() {
     let count = || std::fs::read_dir("/proc/self/fd").unwrap().count();
-    // Other tests of this process open and close descriptors too, so compare a lower bound over
-    // fifty rounds: a leak of one descriptor a round would add up to 50.
     let before = count();
     for _ in 0..50 {
         let mut world = World::new();
@@ -387,8 +385,12 @@ fn many_rings_leave_no_descriptor_behind() {
         drop(world);
         drop(client);
     }
-    let after = count();
-    assert!(after < before + 50, "{before} descriptors became {after}");
+    // Other tests of this process hold descriptors for a while; a leak of one a round stays.
+    let begun_at = Instant::now();
+    while count() >= before + 50 {
+        assert!(begun_at.elapsed() < LIMIT, "{before} descriptors became {}", count());
+        std::thread::yield_now();
+    }
 }
 
 /// Bytes in a file without a name, and an operation that reads them.

@@ -56,6 +56,10 @@ impl Member {
     pub fn planned(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
         let address = free_address();
         let mut arguments = spec.arguments.clone();
+        if !arguments.iter().any(|it| it == "--request-timeout") {
+            // A busy machine stalls for longer than the default.
+            arguments.extend(["--request-timeout", "3s"].map(str::to_owned));
+        }
         arguments.extend(["--cores", "1", "--node-id", name].map(str::to_owned));
         arguments.extend(["--cluster".to_owned(), address.to_string()]);
         arguments.extend(["--data".to_owned(), data.display().to_string()]);

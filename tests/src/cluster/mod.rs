@@ -130,6 +130,13 @@ impl Cluster {
         });
     }
 
+    /// Waits until every node would serve a request at `quorum`: after a restart its links come up last.
+    pub fn wait_until_ready(&mut self) {
+        for member in &mut self.members {
+            until("it is ready", || member.program().page("/readyz").0 == 200);
+        }
+    }
+
     /// Waits until node `at` sees `other` in a state.
     pub fn wait_for_state(&mut self, at: usize, other: usize, state: &str) {
         let name = self.members[other].name.clone();

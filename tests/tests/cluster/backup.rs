@@ -37,6 +37,7 @@ fn cluster_snapshot_restores_into_one_node() {
     assert!(!refused.status.success() && refused.err.contains("n3 does not answer"), "{refused:?}");
     cluster.members[2].start();
     cluster.wait_until_whole();
+    cluster.wait_until_ready();
     let taken = snapshot(&mut cluster, "whole");
     assert!(taken.status.success(), "{}", taken.err);
     assert_eq!(client.ask("SET later value"), ok());

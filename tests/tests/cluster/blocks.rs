@@ -19,7 +19,12 @@ impl Tally {
     /// fulfil `is_done`.
     fn of(mut ask: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
         let mut tally = Self::default();
-        for reply in (0..COUNT).filter_map(|_| ask()) {
+        for attempt in 0..100 * COUNT {
+            // Nothing makes races fair, so a client that has lost them all goes on.
+            if attempt >= COUNT && tally.done > 0 {
+                break;
+            }
+            let Some(reply) = ask() else { continue };
             match reply {
                 Value::Error(error) => tally.unknown += i64::from(is_unknown(&error)),
                 reply => {

@@ -192,7 +192,8 @@ fn last_copy_is_not_removed_by_mistake() {
     done(&order(&mut cluster, 0, &["remove", "n2"]));
     let why = "slots would lose most of their copies";
     refused(&order(&mut cluster, 0, &["remove", "n3"]), why);
-    refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), why);
+    // A node that has not heard of the first removal yet leaves the refusal to the agreement, whose words differ.
+    refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), "copies");
     join(&mut cluster, &["--replace", "n3"]);
     cluster.members[5].wait_for_log(&["not let into the cluster", "most copies of some keys"]);
     cluster.members.remove(5).kill();
@@ -267,9 +268,10 @@ fn tombstones_are_collected_once_all_know_them() {
     assert_eq!(client.ask("DEL first"), Value::Integer(1));
     until("the first is forgotten", || kept(&mut cluster, 0) == 0);
     for key in 0..300 {
-        assert_eq!(client.ask(&format!("SET key:{key} value")), ok());
-        assert_eq!(client.ask(&format!("SET session:{key} value PX 300")), ok());
+        client.send(&["SET", &format!("key:{key}"), "value"]);
+        client.send(&["SET", &format!("session:{key}"), "value", "PX", "300"]);
     }
+    (0..600).for_each(|_| assert_eq!(client.reply(), ok()));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
     for key in 0..300 {

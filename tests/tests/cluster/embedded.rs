@@ -18,7 +18,7 @@ use gridkv_tests::until;
 /// An engine of a cluster, which joins `seed`.
 fn node(directory: &std::path::Path, address: SocketAddr, seed: Option<SocketAddr>) -> Builder {
     let mut builder = Engine::builder().storage("memory").cores(1).data(directory);
-    builder = builder.change_log(1 << 20);
+    builder = with(builder.change_log(1 << 20), "request_timeout", "3s");
     builder = with(with(builder, "cluster", &address.to_string()), "replicas", "2");
     if let Some(seed) = seed {
         builder = with(builder, "join", &seed.to_string());

@@ -118,6 +118,7 @@ fn acknowledged_writes_outlive_all_three_nodes() {
     let mut accounts = load.stop().unwrap();
     tell(&accounts);
     cluster.start_all();
+    cluster.wait_until_ready();
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
     verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
 }

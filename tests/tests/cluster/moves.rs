@@ -10,6 +10,7 @@ use gridkv_tests::cluster::load::{Load, Options};
 use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
 use gridkv_tests::process::say;
 use gridkv_tests::seed;
+use gridkv_tests::until;
 use rustix::process::Signal;
 
 /// Gives a node that is down another address, and those of all nodes to join.
@@ -67,7 +68,8 @@ fn survives_moves(spec: &Spec, seed: u64) {
         let clients: BTreeSet<String> = clients.collect();
         for member in &mut cluster.members {
             let expected = addresses.iter().map(ToString::to_string).collect();
-            assert_eq!(told(member), [expected, clients.clone()]);
+            let expected = [expected, clients.clone()];
+            until("all addresses are known", || told(member) == expected);
         }
     }
     let mut accounts = load.stop().expect("no write is lost");

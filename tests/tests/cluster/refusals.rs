@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
+use gridkv_tests::until;
 
 #[test]
 fn node_without_an_address_for_others_cannot_join() {
@@ -47,7 +48,8 @@ fn flush_without_a_majority_never_happens() {
     let error = client.ask_error("FLUSHALL");
     assert!(error.starts_with("NOQUORUM "), "{error}");
     cluster.start_all();
-    assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
+    let mut client = cluster.members[2].connect_at("all");
+    until("all links are up, and the key is there", || client.ask("GET key") == bulk("value"));
 }
 
 /// Copies for which there are no nodes are refused until they have joined.

@@ -150,7 +150,8 @@ fn forged_datagrams_call_no_member_dead() {
     thread::scope(|scope| {
         scope.spawn(|| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-            while !is_over.load(Ordering::Acquire) {
+            let begun_at = Instant::now();
+            while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < gridkv_tests::DEADLINE {
                 for forged in forged.iter().cycle().take(30) {
                     for address in &addresses {
                         // A full socket loses some, as a network does.

@@ -79,7 +79,8 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
         if pair_count == load.pairs() || is_over.load(Ordering::Relaxed) {
             break;
         }
-        assert!(begun_at.elapsed() < DEADLINE, "{pair_count} pairs in {DEADLINE:?}");
+        let waited = answered_at.unwrap_or(begun_at).elapsed();
+        assert!(waited < DEADLINE, "no pair after the first {pair_count}");
         let due_at = begun_at + load.pause * round;
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
         under_way.push_back(Instant::now());

@@ -257,7 +257,9 @@ fn snapshots_beside_file_removal_keep_acknowledged_writes() {
         let take = |number: u64| {
             // So that the snapshot comes at different points of the files' life.
             let before = written();
-            until("files are emptied", || written() > before + (number << 19));
+            for step in 1..=number {
+                until("files are emptied", || written() > before + (step << 19));
+            }
             let known: Vec<u64> = rounds.iter().map(|it| it.load(Ordering::SeqCst)).collect();
             (store.snapshot(Some(&format!("number-{number}"))), known)
         };
@@ -290,7 +292,9 @@ fn scheduled_snapshots_are_taken_and_their_oldest_go() {
         names.sort_unstable();
         names
     };
-    node.engine.handle().blocking().snapshot(Some("mine")).unwrap();
+    until("no other is under way", || {
+        node.engine.handle().blocking().snapshot(Some("mine")).is_ok()
+    });
     until("one is taken", || names().len() > 1);
     let first = names()[0].clone();
     assert!(first.starts_with("auto-"), "{first}");

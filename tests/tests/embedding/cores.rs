@@ -12,6 +12,16 @@ use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
+/// Clients that connect one after the other, so that each core has as many as the others.
+fn evenly_spread(node: &Node, count: usize) -> Vec<Client> {
+    let connect = |_| {
+        let mut client = node.connect();
+        assert_eq!(client.ask("ECHO here"), bulk("here"));
+        client
+    };
+    (0..count).map(connect).collect()
+}
+
 #[test]
 fn commands_on_many_keys_reach_all_cores() {
     for shape in SHAPES {
@@ -186,7 +196,7 @@ fn panic_ends_its_core_and_other_serves_on() {
         return;
     }
     let (dead, alive) = (&node.keys_of(1, 1)[0], &node.keys_of(0, 1)[0]);
-    let mut clients: Vec<Client> = (0..8).map(|_| node.connect()).collect();
+    let mut clients = evenly_spread(&node, 8);
     for client in &mut clients {
         assert_eq!(client.call(&["SET", alive, "value"]), ok());
     }
@@ -236,7 +246,7 @@ fn dead_cores_clients_free_the_limit() {
         return;
     }
     let (dead, alive) = (&node.keys_of(1, 1)[0], &node.keys_of(0, 1)[0]);
-    let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+    let mut clients = evenly_spread(&node, 4);
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["SET", alive, "value"]), ok()));
     panic_on(&node, dead);
     // Two of the four clients are gone, so there is room for two.
@@ -283,7 +293,7 @@ fn requests_to_a_stopping_core_are_answered() {
             block.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
         let mut in_blocks: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         in_blocks.iter_mut().for_each(|client| client.send_raw(&block.repeat(100)));
-        let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+        let mut clients = evenly_spread(&node, 4);
         for client in &mut clients {
             let incr = encode(&["INCR", "counter"]).repeat(200);
             client.send_raw(&[incr, encode(&["GET", &dead]).repeat(200)].concat());
@@ -342,7 +352,7 @@ fn slow_core_delays_only_its_callers() {
     let store = node.engine.handle().blocking();
     let (near, far) = (&node.keys_of(0, 1)[0], &node.keys_of(1, 1)[0]);
     store.set(near, "value").unwrap();
-    let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+    let mut clients = evenly_spread(&node, 4);
     for client in &mut clients {
         assert_eq!(client.call(&["GET", near]), bulk("value"));
     }

@@ -43,6 +43,19 @@ fn replies(client: &mut Client, step: &Step) -> Vec<String> {
     step.replies.iter().map(|_| reply(client)).collect()
 }
 
+/// Runs a scenario again if time has passed in it: a second may end between any two requests.
+fn in_no_time(mut differences: impl FnMut() -> Vec<String>) -> Vec<String> {
+    let is_of_time = |it: &String| it.contains("TTL") || it.contains("IDLETIME");
+    let timeless = (0..3).map(|_| differences()).find(|found| !found.iter().any(is_of_time));
+    timeless.unwrap_or_else(differences)
+}
+
+/// A step as a difference names it.
+fn place(file: &str, step: &Step) -> String {
+    let words: Vec<_> = step.words.iter().map(|word| word.escape_ascii().to_string()).collect();
+    format!("{file}:{}: {}", step.line, words.join(" "))
+}
+
 /// The differences from the table, one paragraph each.
 fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<String> {
     let mut client = fresh(address);
@@ -50,11 +63,8 @@ fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<Stri
     for step in &scenario.steps {
         for (expected, reply) in step.replies.iter().zip(replies(&mut client, step)) {
             if !expected.is_met_by(&reply) {
-                let words = step.words.iter().map(|word| word.escape_ascii().to_string());
-                let words = words.collect::<Vec<_>>().join(" ");
-                let (line, text) = (step.line, &expected.text);
-                found
-                    .push(format!("{file}:{line}: {words}\n  expected {text}\n       got {reply}"));
+                let (place, text) = (place(file, step), &expected.text);
+                found.push(format!("{place}\n  expected {text}\n       got {reply}"));
             }
             if ["Closed", "Reset", "Silent"].contains(&reply.as_str()) {
                 return found;
@@ -71,7 +81,7 @@ fn every_command_answers_as_the_tables_say() {
         let node = start(shape);
         for (file, table) in TABLES {
             for scenario in parse(table) {
-                let here = differences(file, &scenario, node.address);
+                let here = in_no_time(|| differences(file, &scenario, node.address));
                 found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
             }
         }
@@ -93,7 +103,7 @@ fn every_command_answers_the_same_on_disk() {
         let node = Node::open(with(on_disk, "debug_commands", "true"));
         for (file, table) in TABLES {
             for scenario in parse(table) {
-                let here = differences(file, &scenario, node.address);
+                let here = in_no_time(|| differences(file, &scenario, node.address));
                 found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
             }
         }
@@ -103,6 +113,24 @@ fn every_command_answers_the_same_on_disk() {
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
+/// The differences between our replies and those of Redis, one paragraph each.
+fn disagreements(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) -> Vec<String> {
+    let [mut ours, mut theirs] = addresses.map(fresh);
+    let mut found = Vec::new();
+    for step in &scenario.steps {
+        if step.replies.iter().any(|reply| reply.mark == Mark::Closed) {
+            continue;
+        }
+        let (here, there) = (replies(&mut ours, step), replies(&mut theirs, step));
+        for (expected, (our, their)) in step.replies.iter().zip(here.iter().zip(&there)) {
+            if !expected.are_same(our, their) {
+                found.push(format!("{}\n   ours {our}\n  theirs {their}", place(file, step)));
+            }
+        }
+    }
+    found
+}
+
 #[test]
 fn redis_itself_answers_the_same() {
     let Some(redis) = Redis::start() else { return };
@@ -110,20 +138,9 @@ fn redis_itself_answers_the_same() {
     let mut found = Vec::new();
     for (file, table) in TABLES {
         for scenario in parse(table) {
-            let (mut ours, mut theirs) = (fresh(node.address), fresh(redis.address));
-            for step in &scenario.steps {
-                let (mut here, mut there) = (Vec::new(), Vec::new());
-                if !step.replies.iter().any(|reply| reply.mark == Mark::Closed) {
-                    here = replies(&mut ours, step);
-                    there = replies(&mut theirs, step);
-                }
-                for (expected, (our, their)) in step.replies.iter().zip(here.iter().zip(&there)) {
-                    if !expected.are_same(our, their) {
-                        let line = step.line;
-                        found.push(format!("{file}:{line}:\n   ours {our}\n  theirs {their}"));
-                    }
-                }
-            }
+            found.extend(in_no_time(|| {
+                disagreements(file, &scenario, [node.address, redis.address])
+            }));
         }
     }
     node.stop();

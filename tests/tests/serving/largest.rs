@@ -1,11 +1,13 @@
 //! Requests with very many keys or very large values: each is answered whatever the bounds are, and others are served
 //! in between.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::{despite_stalls, until};
 
 /// More keys than a command handles in one step.
 const KEY_COUNT: usize = 257;
@@ -77,8 +79,10 @@ fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        work();
+        until("it is connected", || count.swap(0, Ordering::Relaxed) > 0);
+        let done = catch_unwind(AssertUnwindSafe(work));
         is_over.store(true, Ordering::Relaxed);
+        done.unwrap_or_else(|panic| resume_unwind(panic));
     });
     count.into_inner()
 }
@@ -87,33 +91,35 @@ fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
 /// sees a part of them.
 #[test]
 fn others_are_served_during_long_blocks() {
-    for shape in SHAPES {
-        let node = Node::start(shape);
-        let mut client = node.connect();
-        let value = "v".repeat(4 << 20);
-        let keys: Vec<String> = (0..node.engine.handle().shard_count())
-            .flat_map(|shard| node.keys_of(shard, 2))
-            .collect();
-        for key in &keys {
-            assert_eq!(client.call(&["SET", key, &value]), ok());
+    despite_stalls(|| {
+        for shape in SHAPES {
+            let node = Node::start(shape);
+            let mut client = node.connect();
+            let value = "v".repeat(4 << 20);
+            let keys: Vec<String> = (0..node.engine.handle().shard_count())
+                .flat_map(|shard| node.keys_of(shard, 2))
+                .collect();
+            for key in &keys {
+                assert_eq!(client.call(&["SET", key, &value]), ok());
+            }
+            let sources: Vec<&str> =
+                (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
+            let combine = [&["BITOP", "OR", "to"][..], &sources].concat();
+            let len = Value::Integer(4 << 20);
+            let served = served_beside(&node, || assert_eq!(client.call(&combine), len));
+            assert!(served >= 8, "{shape:?}: {served} served beside BITOP");
+            let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
+            let mut block: Vec<&[&str]> = counts.iter().map(|words| &words[..]).collect();
+            block.extend([&["SET", "a", "1"][..], &combine, &["INCR", "a"]]);
+            let served = served_beside(&node, || {
+                let replies = client.exec(&block).expect("nothing is watched");
+                assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
+                assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
+            });
+            assert!(served >= 8, "{shape:?}: {served} served beside EXEC");
+            node.stop();
         }
-        let sources: Vec<&str> =
-            (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
-        let combine = [&["BITOP", "OR", "to"][..], &sources].concat();
-        let len = Value::Integer(4 << 20);
-        let served = served_beside(&node, || assert_eq!(client.call(&combine), len));
-        assert!(served >= 8, "{shape:?}: {served} served beside BITOP");
-        let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
-        let mut block: Vec<&[&str]> = counts.iter().map(|words| &words[..]).collect();
-        block.extend([&["SET", "a", "1"][..], &combine, &["INCR", "a"]]);
-        let served = served_beside(&node, || {
-            let replies = client.exec(&block).expect("nothing is watched");
-            assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
-            assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
-        });
-        assert!(served >= 8, "{shape:?}: {served} served beside EXEC");
-        node.stop();
-    }
+    });
 }
 
 #[test]

@@ -108,6 +108,7 @@ fn slow_log_shows_waits_for_stalled_core() {
     assert!(mailbox[3].parse::<u128>().unwrap() >= long.as_millis(), "{mailbox:?}");
     assert!(!rows(&client.ask("LATENCY HISTORY mailbox")).is_empty());
     assert!(text(&client.ask("LATENCY DOCTOR")).contains("mailbox: "));
+    assert_eq!(client.ask("CONFIG SET latency-monitor-threshold 0"), ok(), "no more are added");
     assert!(matches!(client.ask("LATENCY RESET mailbox"), Value::Integer(1)));
     assert!(rows(&client.ask("LATENCY HISTORY mailbox")).is_empty());
     node.stop();
@@ -194,8 +195,7 @@ fn status_page_is_self_contained_and_live() {
     // The new keys are counted in this event or in the next.
     let keys = |event: &serde_json::Value| event["overview"]["live_keys"].as_u64();
     assert!(keys(&event) == Some(1) || keys(&next_event(&mut lines)) == Some(1));
-    let told = next_event(&mut lines);
-    assert!(!told["samples"].as_array().unwrap().is_empty(), "{told:#}");
+    until("samples are told", || !next_event(&mut lines)["samples"].as_array().unwrap().is_empty());
     let ended = run(command(&["status", "--admin", &admin.to_string()]));
     assert!(ended.status.success() && ended.out.starts_with("OK\n"), "{ended:?}");
     // An open page does not delay the end.

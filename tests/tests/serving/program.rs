@@ -103,6 +103,14 @@ fn port_that_is_taken_is_named_with_remedy() {
     assert!(said.contains(&address) && said.contains("`admin`"), "{said}");
 }
 
+/// A client whose `DEBUG SLEEP` the node has read.
+fn sleeper(program: &Program, seconds: &str) -> Client {
+    let mut client = program.connect();
+    client.send_raw(&[encode(&["ECHO", "read"]), encode(&["DEBUG", "SLEEP", seconds])].concat());
+    assert_eq!(client.reply(), bulk("read"));
+    client
+}
+
 #[test]
 fn sigterm_gives_clients_the_replies_they_are_owed() {
     let mut program = Program::start(&["--debug-commands", "true"]);
@@ -111,9 +119,9 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
     assert_eq!(client.call(&["SET", "key", &value]), ok());
     // More than the kernel's buffers hold, so that in the end some of it waits for the reader.
     client.send_raw(&encode(&["GET", "key"]).repeat(20_000));
+    client.receive().expect("the first replies have come");
     // A command that began before the signal, and is not finished.
-    let mut waiting = program.connect();
-    waiting.send(&["DEBUG", "SLEEP", "0.5"]);
+    let mut waiting = sleeper(&program, "0.5");
     let mut idle = program.connect();
     assert_eq!(idle.ask("PING"), Value::Simple(b"PONG".to_vec()));
     program.signal(Signal::TERM);
@@ -138,11 +146,8 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
 #[test]
 fn second_signal_ends_the_program_at_once() {
     let mut program = Program::start(&["--debug-commands", "true"]);
-    let mut client = program.connect();
     // Prolongs the drain to its limit of five seconds.
-    client.send(&["DEBUG", "SLEEP", "3600"]);
-    let mut other = program.connect();
-    assert_eq!(other.ask("PING"), Value::Simple(b"PONG".to_vec()));
+    let _waiting = sleeper(&program, "3600");
     program.signal(Signal::TERM);
     program.wait_for_line("stopping: clients get the replies they are owed");
     program.signal(Signal::TERM);
@@ -523,4 +528,38 @@ fn config_check_reads_the_file_of_users() {
     std::fs::write(&file, "user app on >word ~* +@nosuch\n").unwrap();
     let refused = check();
     assert!(!refused.status.success() && refused.err.contains("users.acl"), "{refused:?}");
+}
+
+/// The program sees made-up files of a control group, in a mount namespace of its own.
+#[test]
+fn all_cores_means_the_control_groups_quota() {
+    let in_namespace = |script: &str| {
+        let mut command = std::process::Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount", "sh", "-ec"]);
+        command.arg(format!("mount -t tmpfs none /sys/fs/cgroup; cd /sys/fs/cgroup; {script}"));
+        command
+    };
+    if !in_namespace("true").status().is_ok_and(|status| status.success()) {
+        return gridkv_tests::process::say("no mount namespace: the quota is not tried");
+    }
+    let version_1 = |quota: &str| {
+        format!(
+            "echo 1:cpu:/ >groups; mkdir cpu; echo {quota} >cpu/cpu.cfs_quota_us; \
+             echo 100000 >cpu/cpu.cfs_period_us"
+        )
+    };
+    let version_2 = |quota| {
+        format!("echo 0::/ >groups; touch cgroup.controllers; echo {quota} 100000 >cpu.max")
+    };
+    let core_count = |files: String| {
+        let start = r#"mount --bind groups /proc/$$/cgroup; exec "$0" "$@""#;
+        let mut command = in_namespace(&format!("{files}; {start}"));
+        command.arg(path());
+        let report = text(&Program::spawn(command, &["--cores", "all"]).connect().ask("INFO"));
+        report.lines().find_map(|line| line.strip_prefix("cores:")?.parse::<u32>().ok()).unwrap()
+    };
+    assert!(core_count(version_1("-1")) > 1 && core_count(version_2("max")) > 1);
+    for quota in ["50000", "150000"] {
+        assert_eq!((core_count(version_1(quota)), core_count(version_2(quota))), (1, 1), "{quota}");
+    }
 }

@@ -165,7 +165,7 @@ fn invalid_slot_gets_the_error_of_redis() {
 
 #[test]
 fn node_of_a_cluster_counts_its_own_copies() {
-    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2 --request-timeout 15s"));
     let mut writer = cluster.members[0].connect_at("all");
     for number in 0..50 {
         assert_eq!(writer.ask(&format!("SET {{tag}}{number} value")), ok());

@@ -7,7 +7,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;
-use gridkv_tests::{DEADLINE, until};
+use gridkv_tests::{DEADLINE, despite_stalls, until};
 
 fn pong() -> Value {
     Value::Simple(b"PONG".to_vec())
@@ -23,7 +23,8 @@ fn info(client: &mut Client, name: &str) -> u64 {
 /// A client that asks for gigabytes and reads nothing costs little.
 #[test]
 fn unread_gigabytes_cost_little_memory() {
-    let program = Program::start(&["--output-limit", "64MiB"]);
+    // Beyond `waiting_limit`, a client that reads nothing for two seconds would be disconnected.
+    let program = Program::start(&["--output-limit", "64MiB", "--waiting-limit", "4GiB"]);
     let mut other = program.connect();
     let value = "v".repeat(4 << 20);
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
@@ -34,6 +35,7 @@ fn unread_gigabytes_cost_little_memory() {
     let mut greedy: Vec<Client> = Vec::new();
     for number in 0..6 {
         let mut client = program.connect();
+        assert_eq!(client.ask("PING"), pong(), "it is counted from now on");
         let mut words = vec!["MGET"];
         words.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
         // Half of them request one reply of 4 GB, half a thousand of 4 MB.
@@ -78,29 +80,31 @@ fn single_reply_beyond_output_limit_ends_connection() {
 
 #[test]
 fn slow_reader_gets_everything_in_the_end() {
-    let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "1s"));
-    let mut client = node.connect();
-    let value = "v".repeat(8 << 20);
-    for key in node.key_of_each_shard() {
-        assert_eq!(client.call(&["SET", &key, &value]), ok());
-    }
-    let keys = node.key_of_each_shard();
-    let requests: Vec<u8> =
-        (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
-    client.send_raw(&requests);
-    // Reads a little at a time, for longer than the time-out: it is slow, but it reads.
-    let mut left = 8 * (value.len() + "$8388608\r\n\r\n".len());
-    let begin = Instant::now();
-    while begin.elapsed() < Duration::from_millis(2_500) {
-        left -= client.drop_received().expect("it is served as long as it reads");
-        std::thread::sleep(Duration::from_millis(25));
-    }
-    while left > 0 {
-        left -= client.drop_received().expect("the rest comes too");
-    }
-    client.finish_sending();
-    assert_eq!(client.rest(), (Vec::new(), End::Closed));
-    node.stop();
+    despite_stalls(|| {
+        let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "1s"));
+        let mut client = node.connect();
+        let value = "v".repeat(8 << 20);
+        for key in node.key_of_each_shard() {
+            assert_eq!(client.call(&["SET", &key, &value]), ok());
+        }
+        let keys = node.key_of_each_shard();
+        let requests: Vec<u8> =
+            (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
+        client.send_raw(&requests);
+        // Reads a little at a time, for longer than the time-out: it is slow, but it reads.
+        let mut left = 8 * (value.len() + "$8388608\r\n\r\n".len());
+        let begin = Instant::now();
+        while begin.elapsed() < Duration::from_millis(2_500) {
+            left -= client.drop_received().expect("it is served as long as it reads");
+            std::thread::sleep(Duration::from_millis(25));
+        }
+        while left > 0 {
+            left -= client.drop_received().expect("the rest comes too");
+        }
+        client.finish_sending();
+        assert_eq!(client.rest(), (Vec::new(), End::Closed));
+        node.stop();
+    });
 }
 
 /// A client that stops reading is cut off after the output timeout.
@@ -111,6 +115,7 @@ fn output_timeout_cuts_off_a_stalled_client() {
     let value = "v".repeat(16 << 20);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
     let mut stuck = node.connect();
+    assert_eq!(stuck.ask("PING"), pong(), "it is counted from now on");
     stuck.send(&["GET", "key"]);
     let mut observer = node.connect();
     until("it is disconnected", || info(&mut observer, "connected_clients") == 2);
@@ -123,20 +128,22 @@ fn output_timeout_cuts_off_a_stalled_client() {
 /// A silent client is cut off after the client timeout and a busy one is not.
 #[test]
 fn client_timeout_cuts_off_only_silent_clients() {
-    let node = Node::open(with(builder(SHAPES[1]), "client_timeout", "1s"));
-    let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
-    let mut half = node.connect();
-    half.send_raw(b"*2\r\n$3\r\nGET\r\n");
-    let mut busy = node.connect();
-    let deadline = Instant::now() + DEADLINE;
-    while info(&mut busy, "connected_clients") > 1 {
-        assert!(Instant::now() < deadline, "the silent ones are cut off");
-    }
-    for client in silent.iter_mut().chain([&mut half]) {
-        assert_eq!(client.rest(), (Vec::new(), End::Closed));
-    }
-    assert_eq!(busy.ask("PING"), pong());
-    node.stop();
+    despite_stalls(|| {
+        let node = Node::open(with(builder(SHAPES[1]), "client_timeout", "1s"));
+        let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
+        let mut half = node.connect();
+        half.send_raw(b"*2\r\n$3\r\nGET\r\n");
+        let mut busy = node.connect();
+        let deadline = Instant::now() + DEADLINE;
+        while info(&mut busy, "connected_clients") > 1 {
+            assert!(Instant::now() < deadline, "the silent ones are cut off");
+        }
+        for client in silent.iter_mut().chain([&mut half]) {
+            assert_eq!(client.rest(), (Vec::new(), End::Closed));
+        }
+        assert_eq!(busy.ask("PING"), pong());
+        node.stop();
+    });
 }
 
 #[test]

@@ -111,6 +111,8 @@ fn tls_replies_of_any_length_keep_order() {
     let keys = node.key_of_each_shard();
     // The least busy core serves each client, so every core serves some.
     let mut clients: Vec<Stream> = (0..6).map(|_| office.client(&node, None)).collect();
+    // The node waits only so long for a handshake.
+    clients.iter_mut().for_each(|client| ask(client, &["PING"], "+PONG\r\n"));
     for (number, client) in clients.iter_mut().enumerate() {
         let value = "v".repeat([1, 20_000, 3_000_000][number % 3]);
         for key in &keys {

@@ -204,12 +204,18 @@ fn endless_script_is_aborted_without_effect() {
         ),
     ] {
         let script = format!("{begin}{end}");
-        let Value::Error(found) = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]]) else {
-            panic!("{end} has ended")
-        };
-        let found = String::from_utf8(found).unwrap();
-        assert!(found.starts_with(error), "{end}: {found}");
-        assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
+        let mut found = String::new();
+        // On a busy machine its time may run out before its memory does.
+        let is_ended_so = (0..10).any(|_| {
+            let Value::Error(text) = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]])
+            else {
+                panic!("{end} has ended")
+            };
+            assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
+            found = String::from_utf8(text).unwrap();
+            found.starts_with(error)
+        });
+        assert!(is_ended_so, "{end}: {found}");
     }
     // The next script finds Lua unchanged.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);

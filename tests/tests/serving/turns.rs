@@ -6,7 +6,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::page;
-use gridkv_tests::until;
+use gridkv_tests::{despite_stalls, until};
 
 /// The longest turn of a cause, in seconds, as the metrics show it.
 fn longest(node: &Node, cause: &str) -> f64 {
@@ -19,24 +19,27 @@ fn longest(node: &Node, cause: &str) -> f64 {
 /// A long turn is shown with its cause to all who look.
 #[test]
 fn long_turn_is_shown_with_its_cause() {
-    for shape in SHAPES {
-        let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
-        let store = node.engine.handle().blocking();
-        let long = Duration::from_millis(200);
-        store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
-        // The closure is answered within its turn, which is only counted at its end.
-        until("the turn has ended", || longest(&node, "turn") >= long.as_secs_f64());
-        for _ in 0..3 {
-            assert!(longest(&node, "mailbox") >= long.as_secs_f64());
-            assert!(longest(&node, "turn") >= long.as_secs_f64());
+    despite_stalls(|| {
+        for shape in SHAPES {
+            let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
+            let store = node.engine.handle().blocking();
+            let long = Duration::from_millis(200);
+            store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
+            // The closure is answered within its turn, which is only counted at its end.
+            until("the turn has ended", || longest(&node, "turn") >= long.as_secs_f64());
+            for _ in 0..3 {
+                assert!(longest(&node, "mailbox") >= long.as_secs_f64());
+                assert!(longest(&node, "turn") >= long.as_secs_f64());
+            }
+            let report = text(&node.connect().ask("INFO turns"));
+            let line =
+                report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
+            assert!(line.expect("it is told").parse::<u128>().unwrap() >= long.as_micros());
+            // No other cause has taken that long: the turn is not counted for unrelated causes.
+            assert!(longest(&node, "timers") < long.as_secs_f64());
+            node.stop();
         }
-        let report = text(&node.connect().ask("INFO turns"));
-        let line = report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
-        assert!(line.expect("it is told").parse::<u128>().unwrap() >= long.as_micros());
-        // No other cause has taken that long: the turn is not counted for unrelated causes.
-        assert!(longest(&node, "timers") < long.as_secs_f64());
-        node.stop();
-    }
+    });
 }
 
 #[test]

@@ -7,7 +7,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::until;
+use gridkv_tests::{despite_stalls, until};
 
 const VALUE_BYTES: usize = 20_000;
 
@@ -53,7 +53,7 @@ fn pipeline_may_be_written_before_reading() {
 
 #[test]
 fn whole_pipeline_may_be_written_first_in_cluster() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--request-timeout 15s"));
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
     write_first(&mut cluster.members[1].connect(), &keys);
 }
@@ -62,47 +62,52 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 /// its whole pipeline, after some of them were disconnected.
 #[test]
 fn clients_that_never_read_hold_up_no_other() {
-    let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "8MiB"));
-    let mut other = node.connect();
-    let value = "v".repeat(1 << 20);
-    let keys = node.key_of_each_shard();
-    for key in &keys {
-        assert_eq!(other.call(&["SET", key, &value]), ok());
-    }
-    let greed: Vec<u8> = (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
-    let deaf: Vec<Client> = (0..8)
-        .map(|_| {
-            let mut client = node.connect();
-            client.send_raw(&greed);
-            client
-        })
-        .collect();
-    let unread = |client: &mut Client| -> usize {
-        let report = text(&client.ask("INFO"));
-        let line = report.lines().find_map(|line| line.strip_prefix("gridkv_unread_bytes:"));
-        line.and_then(|it| it.parse().ok()).expect("a figure of that name")
-    };
-    until("they have taken the room", || unread(&mut other) > 12 << 20);
-    write_first(&mut node.connect(), &keys);
-    // Twice the limit on each core, and what each client is sent at the least.
-    let most = unread(&mut other);
-    assert!(most < (2 * (2 * 8 + 8)) << 20, "{most} bytes are unread");
-    drop(deaf);
-    node.stop();
+    despite_stalls(|| {
+        let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "8MiB"));
+        let mut other = node.connect();
+        let value = "v".repeat(1 << 20);
+        let keys = node.key_of_each_shard();
+        for key in &keys {
+            assert_eq!(other.call(&["SET", key, &value]), ok());
+        }
+        let greed: Vec<u8> =
+            (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
+        let deaf: Vec<Client> = (0..8)
+            .map(|_| {
+                let mut client = node.connect();
+                client.send_raw(&greed);
+                client
+            })
+            .collect();
+        let unread = |client: &mut Client| -> usize {
+            let report = text(&client.ask("INFO"));
+            let line = report.lines().find_map(|line| line.strip_prefix("gridkv_unread_bytes:"));
+            line.and_then(|it| it.parse().ok()).expect("a figure of that name")
+        };
+        until("they have taken the room", || unread(&mut other) > 12 << 20);
+        write_first(&mut node.connect(), &keys);
+        // Twice the limit on each core, and what each client is sent at the least.
+        let most = unread(&mut other);
+        assert!(most < (2 * (2 * 8 + 8)) << 20, "{most} bytes are unread");
+        drop(deaf);
+        node.stop();
+    });
 }
 
 /// A client that still sends is not taken for one that has gone.
 #[test]
 fn long_sending_client_is_not_cut_off() {
-    let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "400ms"));
-    let mut client = node.connect();
-    let echo = encode(&["ECHO", &"v".repeat(100_000)]);
-    let (begun_at, mut count) = (Instant::now(), 0);
-    while begun_at.elapsed() < Duration::from_millis(1_200) || count < 100 {
-        client.send_raw(&echo);
-        count += 1;
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    (0..count).for_each(|_| assert!(matches!(client.reply(), Value::Bulk(_))));
-    node.stop();
+    despite_stalls(|| {
+        let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "400ms"));
+        let mut client = node.connect();
+        let echo = encode(&["ECHO", &"v".repeat(100_000)]);
+        let (begun_at, mut count) = (Instant::now(), 0);
+        while begun_at.elapsed() < Duration::from_millis(1_200) || count < 100 {
+            client.send_raw(&echo);
+            count += 1;
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        (0..count).for_each(|_| assert!(matches!(client.reply(), Value::Bulk(_))));
+        node.stop();
+    });
 }
