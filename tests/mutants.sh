@@ -66,6 +66,8 @@ for patch in "$here"/mutants/*.patch; do
     echo "$name"
     echo "    unit tests: ${by_test:-survived}"
     echo "    simulator:  ${by_seed:-survived $seeds seeds}"
+    # The simulator does not see the cost of copying.
+    ! grep -q '^Breaks, as only a unit test shows' "$patch" || by_seed=$by_test
     [ -n "$by_seed" ] || survived=1
 done
 git -C "$tree" checkout --quiet --force .

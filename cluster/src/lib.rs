@@ -16,19 +16,28 @@
 //! - [`identity`]: the identity of a node, the peers that it trusts, and the proof of both
 //! - [`swim`]: [`Swim`](swim::Swim), failure detection: which members are alive
 //! - [`member`]: [`Member`](member::Member), failure detection and topology, composed
+//! - [`state`]: what that machine and the cores tell each other
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "membership"),
+    allow(dead_code, unused_imports, reason = "only members use these")
+)]
 
 pub mod anti_entropy;
 #[cfg(test)]
 mod fuzz;
 pub mod hlc;
+#[cfg(feature = "membership")]
 pub mod identity;
+#[cfg(feature = "membership")]
 pub mod member;
 pub mod model;
 pub mod mutation;
 pub mod probe;
 pub mod replication;
+pub mod state;
+#[cfg(feature = "membership")]
 pub mod swim;
 pub mod time;
 pub mod token;

@@ -34,12 +34,13 @@ use std::time::Duration;
 
 use self::whereabouts::Whereabouts;
 use crate::identity::Sender;
-use crate::model::{MemberId, NodeId};
+use crate::model::MemberId;
 use crate::replication::ReplicaState;
+use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};
 use crate::topology::agreement::{
-    self, Agreement, AgreementOutput, Answer, Failure, Request, Survey, Tag, Via,
+    self, Agreement, AgreementOutput, Answer, Failure, Request, Tag, Via,
 };
 use crate::topology::collection::Settled;
 use crate::topology::placement::Placement;
@@ -175,27 +176,6 @@ pub enum MemberOutput {
     Rejected(SocketAddr, Refusal),
     /// This node has left the topology, as it was told to.
     Left,
-}
-
-/// The state of the cluster as this node knows it.
-#[derive(Clone, Debug)]
-pub struct ClusterState {
-    /// The latest topology installed here, with the present addresses of its members.
-    pub topology: Arc<Topology>,
-    /// Replicas of each slot, computed from that topology, with the same epoch.
-    pub placement: Arc<Placement>,
-    /// This node's number; `None` while it is no member.
-    pub own: Option<NodeId>,
-    /// Members that are believed to answer, including those not heard yet.
-    pub alive: BTreeSet<NodeId>,
-    /// Members of `alive` that did not answer their last probe.
-    pub suspected: BTreeSet<NodeId>,
-    /// Members that have announced their stop. They still answer earlier requests.
-    pub stopping: BTreeSet<NodeId>,
-    /// The state of this node's copies.
-    pub replica_state: ReplicaState,
-    /// True when an earlier process of this node was in the cluster.
-    pub has_restarted: bool,
 }
 
 /// The membership machine of one node.

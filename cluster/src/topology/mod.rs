@@ -4,6 +4,7 @@
 //! node uses it ([`agreement`]), and every node derives the same placement from it ([`placement`]).
 //! Which members answer at the moment is a question for [`swim`](crate::swim).
 
+#[cfg(feature = "membership")]
 pub mod agreement;
 mod change;
 pub mod collection;
@@ -65,7 +66,7 @@ pub struct Member {
     pub key: [u8; 32],
     /// Name for people.
     pub name: String,
-    /// Address at which other nodes reach it, or did when this was decided: see [`ClusterState`](crate::member::ClusterState).
+    /// Address at which other nodes reach it, or did when this was decided: see [`ClusterState`](crate::state::ClusterState).
     pub address: SocketAddr,
     /// Address at which clients reach it, as it announces; `None` for a member without clients.
     pub clients: Option<Endpoint>,
@@ -125,7 +126,7 @@ pub struct Topology {
     pub gone: Vec<u16>,
     /// The replicas of all slots, in order.
     pub slots: Vec<Run>,
-    /// ClusterState of the agreement on deletions that can be forgotten.
+    /// State of the agreement on deletions that can be forgotten.
     pub collection: Box<Collection>,
     /// Numbers of the members that lost the store with which they had acknowledged writes, until
     /// they have caught up, in order.

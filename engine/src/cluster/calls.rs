@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::topology::agreement::{Failure, Survey, Via};
+use gridkv_cluster::topology::agreement::{Failure, Via};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::wire::frame::Kind;

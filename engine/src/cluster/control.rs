@@ -16,9 +16,11 @@ use std::time::Duration;
 
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
-use gridkv_cluster::member::{ClusterState, Input, Member, MemberOutput};
+use gridkv_cluster::member::{Input, Member, MemberOutput};
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Survey, Tag, Via};
+use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Tag, Via};
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::topology::{Change, Epoch, Topology};

@@ -20,8 +20,8 @@ use std::time::Duration;
 use gridkv_cluster::identity::{
     Handshake, Hello, Local, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
 };
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::MemberId;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Epoch;
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
 use gridkv_cluster::wire::message::{self, Ask, DecodeError, Message, Reply, ReplyKind};

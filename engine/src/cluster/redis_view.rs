@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::Quorums;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::Topology;
 use gridkv_cluster::topology::endpoint::Endpoint;

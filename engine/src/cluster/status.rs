@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::Compared;
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::endpoint::Endpoint;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::member::ClusterState;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
 use gridkv_cluster::wire::preamble::{self, Preamble};

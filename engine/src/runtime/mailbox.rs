@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
-use gridkv_cluster::member::ClusterState;
+use gridkv_cluster::state::ClusterState;
 use gridkv_core::error::Error;
 use gridkv_core::forward::Mail;
 use gridkv_core::job::Job;

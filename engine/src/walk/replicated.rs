@@ -1,8 +1,8 @@
 //! Walks and counts over keys that have copies on several nodes: see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::Why;
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;

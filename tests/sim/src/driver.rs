@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, ReplicaState};
-use gridkv_cluster::topology::agreement::Survey;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::Instant;
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::Level;
-use gridkv_cluster::topology::agreement::{Survey, Via};
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
+use gridkv_cluster::topology::agreement::Via;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
 

@@ -17,7 +17,8 @@ use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member, MemberOutput};
 use gridkv_cluster::replication::{Config, Level, Missed, ReplicaState};
-use gridkv_cluster::topology::agreement::{Request, Survey, Tag, Via};
+use gridkv_cluster::state::{ClusterState, Survey};
+use gridkv_cluster::topology::agreement::{Request, Tag, Via};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Refusal, Topology};
 use gridkv_cluster::wire::message;
@@ -202,7 +203,7 @@ impl Process {
         odd.unwrap_or(ReplicaState::Serving)
     }
 
-    pub(super) fn cluster_state(&self) -> Option<&member::ClusterState> {
+    pub(super) fn cluster_state(&self) -> Option<&ClusterState> {
         self.cores[0].cluster_state()
     }
 

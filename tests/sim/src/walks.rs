@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Quorums, ReplicaState};
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::{Instant, NodeId, Token};
 use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use super::request::{Answer, Request};
 use crate::model::Timestamp;
+use crate::state::Survey;
 use crate::topology::slots::Filled;
 use crate::topology::{Change, Epoch, Refusal, Topology};
 
@@ -61,15 +62,6 @@ pub enum Failure {
     /// may hold already, or later.
     #[error("{0}")]
     Unknown(Refusal),
-}
-
-/// The data that a node holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Survey {
-    /// True when the node has no keys and no tombstones.
-    pub is_empty: bool,
-    /// The latest timestamp that a clock of the node has given out or seen; the node has taken no writes since.
-    pub latest: u64,
 }
 
 /// An action for the driver.

@@ -74,8 +74,9 @@ use crate::model::MemberId;
 use crate::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, kept_of, kept_token_secret, kept_version};
-pub use self::events::{AgreementOutput, Failure, Forming, Input, Survey, Tag, Via};
+pub use self::events::{AgreementOutput, Failure, Forming, Input, Tag, Via};
 pub use self::request::{Answer, Request};
+use crate::state::Survey;
 
 /// Time for which a node that may form a cluster listens for an existing one of this name. If a
 /// member had this address, the others dial it at least once a second, and probe it.

@@ -315,3 +315,23 @@ fn changes_of_a_whole_shard_withdraw_its_records() {
         assert!(reader.find(token, b"b").is_none());
     }
 }
+
+/// A script can be taken back by itself, which must not cost a copy of all earlier writes.
+#[test]
+#[cfg(feature = "scripts")]
+fn scripts_in_a_transaction_allocate_linearly() {
+    let allocated_bytes = |count: usize| {
+        let line = |it| format!("EVAL return\tredis.call('incr',KEYS[1]) 1 {{b}}{it}");
+        let lines: Vec<String> = (0..count).map(line).collect();
+        let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
+        let mut pair = Pair::new(None);
+        let allocations = allocation_counter::measure(|| {
+            pair.exec(&lines);
+            pair.settle();
+        });
+        assert_eq!(pair.replies, [format!("*{count}{}", " :1".repeat(count))]);
+        allocations.bytes_total
+    };
+    let (few, many) = (allocated_bytes(250), allocated_bytes(1_000));
+    assert!(many < 5 * few, "{few} bytes for 250 scripts, {many} for 1,000");
+}

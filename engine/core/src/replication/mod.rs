@@ -43,11 +43,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{
     Archive, Config, Context, Coordinator, CoordinatorOutput, OpId, Quorums, ReplicaState, View,
 };
-use gridkv_cluster::topology::agreement::Survey;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::{
     HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,

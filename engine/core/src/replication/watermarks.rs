@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Archive, ReplicaState};
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;

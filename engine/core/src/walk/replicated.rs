@@ -11,8 +11,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::member::ClusterState;
 use gridkv_cluster::replication::{Quorums, Why};
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallAnswer};
 use gridkv_cluster::{NodeId, Token};
 use gridkv_storage::KeyRange;
@@ -189,5 +189,63 @@ impl ReplicatedStep {
             next = placement.run_end(token).next();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use gridkv_cluster::replication::ReplicaState;
+    use gridkv_cluster::topology::placement::Placement;
+    use gridkv_cluster::topology::{Member, Topology};
+
+    use super::*;
+
+    /// Two members, of which `owner` has the only copy of all keys.
+    fn state(epoch: u64, owner: u16) -> ClusterState {
+        let member = |node: u16| Member {
+            id: node.into(),
+            node,
+            key: [0; 32],
+            name: format!("n{node}"),
+            address: ([127, 0, 0, 1], node).into(),
+            clients: None,
+            zone: String::new(),
+            weight: 1,
+            place: node.into(),
+            shard_count: 1,
+            store: 1,
+            version: 1,
+        };
+        let mut topology = Topology::first(1, [0; 16], 1, member(1));
+        topology.members.push(member(2));
+        topology.epoch = epoch;
+        topology.slots[0].present = [owner].into_iter().collect();
+        ClusterState {
+            placement: Arc::new(Placement::new(&topology)),
+            topology: Arc::new(topology),
+            own: Some(NodeId(1)),
+            alive: [NodeId(1), NodeId(2)].into(),
+            suspected: BTreeSet::new(),
+            stopping: BTreeSet::new(),
+            replica_state: ReplicaState::Serving,
+            has_restarted: false,
+        }
+    }
+
+    /// The new owner may answer before it has the keys, and the old one after it has forgotten them.
+    #[test]
+    fn step_is_outdated_only_by_moved_copies() {
+        let quorums = Quorums::default();
+        let steps = [
+            ReplicatedStep::by_token(state(1, 1), quorums, Token::MIN, 10, |_| true),
+            ReplicatedStep::by_key(state(1, 1), quorums, KeyRange::default(), 10),
+        ];
+        for step in steps {
+            assert!(step.is_outdated(&state(2, 2)));
+            assert!(!step.is_outdated(&state(2, 1)));
+        }
     }
 }
