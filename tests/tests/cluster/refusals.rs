@@ -58,9 +58,7 @@ fn copies_are_refused_until_enough_nodes_join() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
-    gridkv_tests::until("it forms a cluster", || {
-        !client.ask_error("SET key value").starts_with("LOADING ")
-    });
+    until("it forms a cluster", || !client.ask_error("SET key value").starts_with("LOADING "));
     let error = client.ask_error("SET key value");
     assert!(error.starts_with("NOQUORUM "), "{error}");
     cluster.start_all();

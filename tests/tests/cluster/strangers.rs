@@ -151,7 +151,7 @@ fn forged_datagrams_call_no_member_dead() {
         scope.spawn(|| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             let begun_at = Instant::now();
-            while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < gridkv_tests::DEADLINE {
+            while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < DEADLINE {
                 for forged in forged.iter().cycle().take(30) {
                     for address in &addresses {
                         // A full socket loses some, as a network does.
