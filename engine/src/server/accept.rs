@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
+use crossbeam_channel::TrySendError;
 use gridkv_cluster::replication::Level;
 use gridkv_core::acl::DEFAULT;
 use gridkv_core::resp::Protocol;
@@ -56,9 +57,14 @@ impl Server {
         if core == state.id {
             return self.adopt(state, ClientSocket { socket, is_secure }, address);
         }
-        if ports[core].try_post(Message::Adopt(socket, is_secure, address)).is_err() {
-            // Its mailbox is full or its core has stopped: the client may try again.
+        let posted = ports[core].try_post(Message::Adopt(socket, is_secure, address));
+        // Calls of the embedded API can keep a mailbox full, and any core can serve any client.
+        if let Err(Message::Adopt(socket, is_secure, address)) =
+            posted.map_err(TrySendError::into_inner)
+        {
             ports[core].remove_client();
+            ports[state.id].add_client();
+            self.adopt(state, ClientSocket { socket, is_secure }, address);
         }
     }
 

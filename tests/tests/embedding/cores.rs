@@ -293,6 +293,7 @@ fn requests_to_a_stopping_core_are_answered() {
             block.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
         let mut in_blocks: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         in_blocks.iter_mut().for_each(|client| client.send_raw(&block.repeat(100)));
+        // They are served, too, if the mailbox of the core that they are meant for is full.
         let mut clients = evenly_spread(&node, 4);
         for client in &mut clients {
             let incr = encode(&["INCR", "counter"]).repeat(200);
