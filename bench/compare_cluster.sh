@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A GridKV cluster of three nodes beside its peers, on one machine: all servers on one processor, the
 # client on another.
-#   memory: quorum writes beside redis-server with two replicas and WAIT 1 after each SET, in turn;
+#   memory: quorum writes beside valkey-server with two replicas and WAIT 1 after each SET, in turn;
 #           quorum, linearizable and unreplicated requests beside each other.
 #   disk:   quorum writes with durability = commit beside an etcd of three members.
 # Usage: bench/compare_cluster.sh memory|disk DIR [PAIRS] [SECONDS]
@@ -14,12 +14,12 @@ mkdir -p "$2"
 dir=$(cd "$2" && pwd) pairs=${3:-5} seconds=${4:-2}
 cd "$(dirname "$0")/.."
 case $kind in
-    memory) needed="redis-server redis-cli taskset" storage=memory ;;
+    memory) needed="valkey-server valkey-cli taskset" storage=memory ;;
     disk) needed="etcd etcdctl taskset" storage=file ;;
     *) fail "memory or disk is needed, not $kind" ;;
 esac
 for program in $needed; do
-    command -v "$program" >/dev/null || fail "$program is needed: apt-get install redis-server etcd-server etcd-client"
+    command -v "$program" >/dev/null || fail "$program is needed: bench/RESULTS.md tells where from"
 done
 cargo build --release -q -p gridkv -p gridkv-bench
 bin=${CARGO_TARGET_DIR:-target}/release
@@ -63,20 +63,20 @@ options=(--keys 100000 --value-size 64 --client-cpus 1 -c 50)
 if [ $kind = memory ]; then
     for port in 17391 17392 17393; do
         mkdir "$data/redis$port"
-        taskset -c 0 redis-server --port $port --dir "$data/redis$port" --save '' --appendonly no \
+        taskset -c 0 valkey-server --port $port --dir "$data/redis$port" --save '' --appendonly no \
             $([ $port = 17391 ] || echo --replicaof 127.0.0.1 17391) >"$data/redis$port.log" 2>&1 &
     done
     # The replicas are up to date when a write reaches both.
-    both() { [ "$(redis-cli -p 17391 set x 1 >/dev/null && redis-cli -p 17391 wait 2 100)" = 2 ]; }
-    wait_for "redis-server" both
+    both() { [ "$(valkey-cli -p 17391 set x 1 >/dev/null && valkey-cli -p 17391 wait 2 100)" = 2 ]; }
+    wait_for "valkey-server" both
     redis="resp://127.0.0.1:17391?wait=1&peers=127.0.0.1:17392,127.0.0.1:17393"
     node 4 17384
-    wait_for "a node alone" redis-cli -p 17384 ping
+    wait_for "a node alone" valkey-cli -p 17384 ping
     "$bin/gridkv-bench" run "$cluster" --load "${options[@]}" -P 16 --warmup 0s --duration 1s >/dev/null
     "$bin/gridkv-bench" run resp://127.0.0.1:17384 --load "${options[@]}" -P 16 --warmup 0s --duration 1s >/dev/null
-    echo "== writes at quorum beside redis-server with two replicas and WAIT 1"
-    mapfile -t to < <(report "Writes of two of three copies: GridKV at quorum, redis-server with WAIT 1")
-    "$bin/gridkv-bench" compare "${to[@]}" --a-name GridKV --b-name redis-server "$cluster" "$redis" "${options[@]}" --reads 0 --pairs "$pairs" \
+    echo "== writes at quorum beside valkey-server with two replicas and WAIT 1"
+    mapfile -t to < <(report "Writes of two of three copies: GridKV at quorum, Valkey with WAIT 1")
+    "$bin/gridkv-bench" compare "${to[@]}" --a-name GridKV "$cluster" "$redis" "${options[@]}" --reads 0 --pairs "$pairs" \
         --warmup 500ms --duration "${seconds}s"
     run() { # title, target, options...
         local title=$1 target=$2
@@ -89,12 +89,12 @@ if [ $kind = memory ]; then
         run "SET at $level" "$cluster&consistency=$level" --reads 0
         run "GET at $level" "$cluster&consistency=$level" --reads 1
     done
-    redis-cli -p 17381 flushall >/dev/null
+    valkey-cli -p 17381 flushall >/dev/null
     run "INCR, 100,000 keys" "$cluster" --mix incr=1
     run "SET on one node without replicas" resp://127.0.0.1:17384 --reads 0
     run "GET on one node without replicas" resp://127.0.0.1:17384 --reads 1
     contend() { # keys: INCR from three nodes at the same time
-        redis-cli -p 17381 flushall >/dev/null
+        valkey-cli -p 17381 flushall >/dev/null
         echo "== INCR of $1 key(s) through all three nodes, 16 connections each"
         for port in 17381 17382 17383; do
             "$bin/gridkv-bench" run "resp://127.0.0.1:$port" --keys "$1" --client-cpus 1 -c 16 \
@@ -103,7 +103,7 @@ if [ $kind = memory ]; then
         done
         wait "${contenders[@]}"
         contenders=()
-        sum=$(redis-cli -p 17381 keys '*' | xargs redis-cli -p 17381 mget | awk '{ sum += $1 } END { print sum }')
+        sum=$(valkey-cli -p 17381 keys '*' | xargs valkey-cli -p 17381 mget | awk '{ sum += $1 } END { print sum }')
         echo "sum $sum of 120000 increments"
         cat "$data"/incr*.json | tr ',{' '\n\n' | grep -E '"(rate|p50|p99)' | tr '\n' ' '
         echo

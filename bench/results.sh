@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures GridKV beside what people have. The report is DIR/results.md; its comparisons go into bench/RESULTS.md.
 # Servers run on processor 0, the load on processor 1; each pair of a comparison is one run after
-# the other on the same machine. Takes about 20 minutes; nothing else should run meanwhile.
+# the other on the same machine. Takes about 30 minutes; nothing else should run meanwhile.
 #
 # Usage: bench/results.sh DIR [SECTION...]
 #   DIR       a directory on the disk to measure
@@ -21,13 +21,13 @@ all=(generator memory memcached durable ycsb in-core stores replicated faults)
 more=(larger allocations transports)
 sections=("$@")
 [ $# -gt 0 ] || sections=("${all[@]}")
-packages="redis-server redis-tools memcached etcd-server etcd-client"
-for program in redis-server redis-benchmark memcached etcd etcdctl taskset; do
-    command -v "$program" >/dev/null || fail "$program is needed: apt-get install $packages"
+has() { [[ " ${sections[*]} " == *" $1 "* ]]; }
+for program in valkey-server valkey-benchmark redis-server memcached etcd etcdctl taskset; do
+    command -v "$program" >/dev/null || fail "$program is needed: bench/RESULTS.md tells where from"
 done
 pairs=${PAIRS:-5} seconds=${SECONDS_EACH:-2}
 cargo build --release -q -p gridkv -p gridkv-bench
-cargo bench -q -p gridkv-bench --bench stores --no-run
+! { has stores || has larger; } || cargo bench -q -p gridkv-bench --bench stores --no-run
 bin=${CARGO_TARGET_DIR:-target}/release
 out=$(mktemp)
 log=$(mktemp)
@@ -51,7 +51,7 @@ bench() { # title, arguments of gridkv-bench...
 
 window=(--warmup 500ms --duration "${seconds}s")
 gridkv="$bin/gridkv --cpus 0 --listen 127.0.0.1:{port} --admin off"
-redis="redis-server --port {port} --save ''"
+redis="--port {port} --save ''"
 beside=(compare --a-name GridKV --server-cpus 0 --client-cpus 1 --pairs "$pairs" "${window[@]}" --dir "$dir")
 
 generator() {
@@ -64,22 +64,27 @@ generator() {
     bench "GET, 4 connections, pipeline 64" "${run[@]}" -c 4 --reads 1
     bench "SET, 4 connections, pipeline 64" "${run[@]}" -c 4 --reads 0
     bench "YCSB A (values of 1 KB), 4 connections, pipeline 64" "${run[@]}" -c 4 --workload ycsb-a
-    local line="taskset -c 1 redis-benchmark -p 17390 -t get,set -n 5000000 -r 1000000 -d 64 -c 4 -P 64 -q"
+    local line="taskset -c 1 valkey-benchmark -p 17390 -t get,set -n 5000000 -r 1000000 -d 64 -c 4 -P 64 -q"
     $line 2>/dev/null | tr '\r' '\n' | grep 'requests per second' | quote "$line"
-    say "redis-benchmark keeps ready-made requests and changes the digits of their keys; it sends one value all the time."
+    say "valkey-benchmark keeps ready-made requests and changes the digits of their keys; it sends one value all the time."
     kill $responder
     wait $responder 2>/dev/null || true
     responder=''
 }
 
 memory() {
-    heading "In memory, beside redis-server"
+    memory_beside Valkey
+    memory_beside Redis
+}
+
+memory_beside() {
+    heading "In memory, beside $1"
     for pipeline in 1 16 64; do
         for reads in 1 0; do
             local name=GET
             [ $reads = 1 ] || name=SET
-            bench "$name, 50 connections, pipeline $pipeline" "${beside[@]}" --b-name redis-server \
-                --a-cmd "$gridkv --storage memory" --b-cmd "$redis --appendonly no" \
+            bench "$name, 50 connections, pipeline $pipeline" "${beside[@]}" \
+                --a-cmd "$gridkv --storage memory" --b-cmd "${1,}-server $redis --appendonly no" \
                 --load --keys 1000000 -c 50 -P $pipeline --reads $reads
         done
     done
@@ -101,23 +106,29 @@ memcached() {
 }
 
 durable() {
-    heading "On disk, beside redis-server with appendfsync always"
+    durable_beside Valkey
+    durable_beside Redis
+}
+
+durable_beside() {
+    local peer=$1
+    heading "On disk, beside $peer with appendfsync always"
     say "An answered write is on disk on both sides: \`durability = commit\` and \`appendfsync always\`."
     for shape in "1 1" "50 1" "50 16"; do
         set -- $shape
-        bench "SET, $1 connections, pipeline $2" "${beside[@]}" --b-name redis-server \
+        bench "SET, $1 connections, pipeline $2" "${beside[@]}" \
             --a-cmd "$gridkv --data {dir}/data --durability commit" \
-            --b-cmd "$redis --dir {dir} --appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0" \
+            --b-cmd "${peer,}-server $redis --dir {dir} --appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0" \
             --load --keys 200000 --reads 0 -c "$1" -P "$2"
     done
 }
 
 ycsb() {
-    heading "YCSB A to F in memory, beside redis-server"
+    heading "YCSB A to F in memory, beside Valkey"
     say "100,000 rows of 1 KB, 50 connections, pipeline 4. A scan of E is one \`MGET\` of 1 to 100 keys on both sides: neither has keys in an order."
     for letter in a b c d e f; do
-        bench "YCSB ${letter^^}" "${beside[@]}" --b-name redis-server \
-            --a-cmd "$gridkv --storage memory" --b-cmd "$redis --appendonly no" \
+        bench "YCSB ${letter^^}" "${beside[@]}" \
+            --a-cmd "$gridkv --storage memory" --b-cmd "valkey-server $redis --appendonly no" \
             --load --keys 100000 -c 50 -P 4 --workload ycsb-$letter
     done
 }
@@ -154,7 +165,7 @@ stores() {
 }
 
 replicated() {
-    heading "Three copies, beside redis-server with replicas and beside etcd"
+    heading "Three copies, beside Valkey with replicas and beside etcd"
     echo "results: replicated" >&2
     MARKDOWN=$out bench/compare_cluster.sh memory "$dir" "$pairs" "$seconds" >"$log" 2>&1 || missed "replicated, in memory"
     MARKDOWN=$out bench/compare_cluster.sh disk "$dir" "$pairs" "$seconds" >"$log" 2>&1 || missed "replicated, on disk"
@@ -211,13 +222,14 @@ transports() {
         "$(sed -n 's/^model name.*: //p' /proc/cpuinfo | head -1)" "$(nproc)" \
         "$(awk '/MemTotal/ { printf "%.0f", $2 / 1048576 }' /proc/meminfo)" "$(uname -r)" \
         "$(stat -f -c %T "$dir")"
-    printf 'Peers: redis-server %s, memcached %s, etcd %s, redb %s, fjall %s.\n\n' \
+    printf 'Peers: Valkey %s, Redis %s, memcached %s, etcd %s, redb %s, fjall %s.\n\n' \
+        "$(valkey-server --version | sed 's/.*v=\([^ ]*\).*/\1/')" \
         "$(redis-server --version | sed 's/.*v=\([^ ]*\).*/\1/')" "$(command memcached -V | sed 's/memcached //')" \
         "$(etcd --version | sed -n 's/etcd Version: //p')" \
         "$(sed -n '/^name = "redb"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)" \
         "$(sed -n '/^name = "fjall"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)"
     printf 'A ratio is the geometric mean over %s pairs of runs of %s s, in turn; in brackets is\n' "$pairs" "$seconds"
-    printf 'its 95 %% confidence interval. Client and servers share the machine and its caches, and talk over loopback.\n'
+    printf 'its 99 %% confidence interval. Client and servers share the machine and its caches, and talk over loopback.\n'
 } >>"$out"
 for section in "${sections[@]}"; do
     case " ${all[*]} ${more[*]} " in *" $section "*) "$section" ;; *) fail "no section $section: there are ${all[*]} ${more[*]}" ;; esac

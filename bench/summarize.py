@@ -11,14 +11,14 @@ HERE = pathlib.Path(__file__).parent
 
 # Sections and measurements of the report, with what the plot calls them.
 ROWS = [
-    ("In memory, beside redis-server", "GET, 50 connections, pipeline 1", "GET"),
-    ("In memory, beside redis-server", "SET, 50 connections, pipeline 1", "SET"),
-    ("In memory, beside redis-server", "GET, 50 connections, pipeline 16", "GET, 16 in a pipeline"),
-    ("In memory, beside redis-server", "SET, 50 connections, pipeline 16", "SET, 16 in a pipeline"),
-    ("On disk, beside redis-server with appendfsync always", "SET, 50 connections, pipeline 1", "SET, on disk before the reply"),
-    ("On disk, beside redis-server with appendfsync always", "SET, 50 connections, pipeline 16", "the same, 16 in a pipeline"),
-    ("Three copies, beside redis-server with replicas and beside etcd",
-     "Writes of two of three copies: GridKV at quorum, redis-server with WAIT 1", "SET, on two of three nodes"),
+    ("In memory, beside Valkey", "GET, 50 connections, pipeline 1", "GET"),
+    ("In memory, beside Valkey", "SET, 50 connections, pipeline 1", "SET"),
+    ("In memory, beside Valkey", "GET, 50 connections, pipeline 16", "GET, 16 in a pipeline"),
+    ("In memory, beside Valkey", "SET, 50 connections, pipeline 16", "SET, 16 in a pipeline"),
+    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 1", "SET, on disk before the reply"),
+    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 16", "the same, 16 in a pipeline"),
+    ("Three copies, beside Valkey with replicas and beside etcd",
+     "Writes of two of three copies: GridKV at quorum, Valkey with WAIT 1", "SET, on two of three nodes"),
 ]
 COLOURS = {  # text, quiet text, lines, bars: contrast above 4.5 on white and on GitHub's dark grey
     "light": ("#1f2328", "#59636e", "#d1d9e0", "#0969da"),
@@ -27,16 +27,20 @@ COLOURS = {  # text, quiet text, lines, bars: contrast above 4.5 on white and on
 LEFT, RIGHT, TOP, STEP, WIDTH = 210, 60, 50, 28, 760
 
 
+def ratio(part, name):
+    """A ratio in the table of a comparison, and the ends of its interval."""
+    return re.search(rf"\| {name} \|.*\| ([\d.]+) \| ([\d.]+) to ([\d.]+) \|", part).groups()
+
+
 def summary(text):
     """The head of a report, and a row for each comparison."""
     head, *sections = text.split("\n## ")
     rows = ["| GridKV / peer | requests a second | processor time a request | p99 |", "|---|---|---|---|"]
     for section in sections:
-        compared = [part for part in section.split("\n### ")[1:] if "| A / B |" in part]
+        compared = [part for part in section.split("\n### ")[1:] if "| ratio |" in part]
         rows += [f"| **{section.splitlines()[0]}** | | | |"] * bool(compared)
         for part in compared:
-            ratio = lambda name: re.search(rf"\| {name} .*\*\*([\d.]+)\*\* \| ([\d.]+ to [\d.]+)", part)
-            cells = [f"{it[1]} ({it[2]})" for it in map(ratio, ("req/s", "server CPU,", "p99,"))]
+            cells = ["{} ({} to {})".format(*ratio(part, name)) for name in ("rate", "CPU", "p99")]
             rows.append(f"| {part.splitlines()[0]} | {' | '.join(cells)} |")
     return "\n".join([head, *rows, ""])
 
@@ -44,12 +48,12 @@ def summary(text):
 def figures(text):
     """For each row, how many times as much GridKV does in a second of processor time, with the interval of that."""
     date = re.search(r"Written by `bench/results.sh` on (\S+),", text)[1]
-    version = re.search(r"redis-server (\S+),", text)[1]
+    version = re.search(r"Peers: Valkey (\S+),", text)[1]
     found = []
     for section, title, name in ROWS:
         part = text.split(f"\n## {section}\n", 1)[1].split(f"\n### {title}\n", 1)[1].split("\n### ", 1)[0]
-        ratio, low, high = re.search(r"server CPU, us/req .*\*\*([\d.]+)\*\* \| ([\d.]+) to ([\d.]+)", part).groups()
-        found.append((name, 1 / float(ratio), 1 / float(high), 1 / float(low)))
+        mean, low, high = map(float, ratio(part, "CPU"))
+        found.append((name, 1 / mean, 1 / high, 1 / low))
     return date, version, found
 
 
@@ -61,9 +65,9 @@ def draw(colours, date, version, found):
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" '
         f'font-family="system-ui, sans-serif" font-size="13" role="img">',
-        "<title>Requests for the same processor time, beside redis-server</title>",
+        "<title>Requests for the same processor time, beside Valkey</title>",
         f'<text x="0" y="16" fill="{text}" font-size="15" font-weight="600">Requests for the same processor time, '
-        f"redis-server {version} = 1</text>",
+        f"Valkey {version} = 1</text>",
     ]
     for index, (name, ratio, low, high) in enumerate(found):
         y = TOP + STEP * index
@@ -76,9 +80,9 @@ def draw(colours, date, version, found):
     bottom = TOP + STEP * len(found)
     parts += [
         f'<path d="M{x(1)} {TOP - 12}V{bottom}" stroke="{line}" stroke-width="2" stroke-dasharray="4 3"/>',
-        f'<text x="{x(1)}" y="{TOP - 17}" text-anchor="middle" fill="{quiet}">Redis</text>',
+        f'<text x="{x(1)}" y="{TOP - 17}" text-anchor="middle" fill="{quiet}">Valkey</text>',
         f'<text x="0" y="{bottom + 18}" fill="{quiet}" font-size="12">One core each, 50 connections, values of 64 B, in turn on one '
-        f"machine, {date}. Thin lines: 95 % intervals.</text>",
+        f"machine, {date}. Thin lines: 99 % intervals.</text>",
         "</svg>",
     ]
     return "\n".join(parts) + "\n"
@@ -89,4 +93,4 @@ page = HERE / "RESULTS.md"
 between_marks = r"(?s)(?<=<!-- measured: begin -->\n).*(?=<!-- measured: end -->)"
 page.write_text(re.sub(between_marks, lambda _: summary(report), page.read_text()))
 for name, colours in COLOURS.items():
-    (HERE / f"beside-redis-{name}.svg").write_text(draw(colours, *figures(report)))
+    (HERE / f"beside-valkey-{name}.svg").write_text(draw(colours, *figures(report)))

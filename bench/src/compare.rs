@@ -1,203 +1,134 @@
-//! Two targets in turn.
-//!
-//! A disturbance of the machine that lasts a minute affects neighbouring runs alike. So ratios are
-//! taken within a pair; [`statistics`](crate::statistics) evaluates them.
+//! One target in some rounds, two targets in turn, and two saved reports.
 
-use serde::Serialize;
+use std::path::Path;
 
-use crate::interrupt;
-use crate::report::Figures;
-use crate::statistics::{Ratio, Spread};
-use crate::target::{Failure, Preparation, Target};
+use serde::Deserialize;
+use serde_json::Value;
 
-/// The compared figures of one target, or their ratios; absent if they were not measured in every
-/// run.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "the names say it all")]
-pub struct Compared<T = Spread> {
-    pub rate: Option<T>,
-    pub p50_us: Option<T>,
-    pub p99_us: Option<T>,
-    pub p99_9_us: Option<T>,
-    pub server_cpu_us_per_request: Option<T>,
-}
+use crate::arena::{Arena, Contender};
+use crate::options::{CompareOptions, MeasureOptions, RunOptions, TargetName};
+use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setting};
+use crate::rounds::{Row, Turn, take_round};
+use crate::server::{Side, Values};
+use crate::statistics::Ratio;
+use crate::summary::{Figure, Summary};
+use crate::text;
 
-/// All runs, and their summary.
-#[derive(Clone, Debug, Serialize)]
-pub struct Comparison {
-    /// The reason why it ended early, if it did. The last pair may then lack its second half.
-    pub partial: Option<String>,
-    /// Runs of the first target, in order.
-    pub a: Vec<Figures>,
-    /// Runs of the second.
-    pub b: Vec<Figures>,
-    /// Figures of the first target over its whole runs.
-    pub a_figures: Compared,
-    /// Figures of the second.
-    pub b_figures: Compared,
-    /// The first divided by the second, within pairs.
-    pub ratios: Compared<Ratio>,
-}
+/// The fields of a saved report that have to be the same for a fair comparison.
+const CONDITIONS: [&str; 6] =
+    ["/workload", "/load", "/bound", "/machine/cpu_model", "/machine/cpu_count", "/machine/kernel"];
 
-impl Comparison {
-    /// Summarizes `a` and `b`, the runs of the targets in order.
-    pub(crate) fn new(a: Vec<Figures>, b: Vec<Figures>, partial: Option<String>) -> Self {
-        let ratios = compared(|figure| {
-            let pairs = a.iter().zip(&b).map(|(a, b)| figure(a).zip(figure(b)));
-            Ratio::of(pairs.collect::<Option<Vec<_>>>()?)
-        });
-        let of = |runs: &[Figures]| {
-            compared(|figure| Spread::of(runs.iter().map(figure).collect::<Option<Vec<_>>>()?))
-        };
-        Self { partial, a_figures: of(&a), b_figures: of(&b), ratios, a, b }
+/// An arena with a contender for each side, all with the same load. Also returns the kinds of their targets.
+pub(crate) fn arena_of(
+    sides: Vec<(Side, Option<String>)>,
+    server: &crate::options::ServerOptions,
+    measure: &MeasureOptions,
+) -> Result<(Arena, Vec<TargetName>), String> {
+    let (mut arena, mut targets) = (Arena::new(server), Vec::new());
+    for (group, (side, name)) in sides.into_iter().enumerate() {
+        targets.push(
+            arena
+                .add(Contender {
+                    name,
+                    side,
+                    group,
+                    knobs: Values::new(),
+                    measure: measure.clone(),
+                })?
+                .1,
+        );
     }
+    Ok((arena, targets))
 }
 
-/// Runs both targets `pair_count` times, A first. Each is prepared before its first run. Ends early
-/// if one of them fails.
-///
-/// # Errors
-///
-/// When a target cannot be reached before the first pair is complete.
-pub fn alternate<'a>(
-    a: &'a mut dyn Target,
-    b: &'a mut dyn Target,
-    pair_count: u32,
-) -> Result<([Preparation; 2], Comparison), Failure> {
-    let mut preparations = [Preparation::default(), Preparation::default()];
-    let mut runs = [Vec::new(), Vec::new()];
-    let mut partial = None;
-    'pairs: for _ in 0..pair_count {
-        let prepared = runs.iter_mut().zip(&mut preparations);
-        for (target, (runs, preparation)) in [&mut *a, &mut *b].into_iter().zip(prepared) {
-            if interrupt::is_set() {
-                partial = Some(interrupt::REASON.to_owned());
-                break 'pairs;
-            }
-            if runs.is_empty() {
-                *preparation = target.prepare()?;
-            }
-            let measurement = target.measure();
-            target.rest();
-            match measurement {
-                Ok(measurement) => runs.push(Figures::new(&measurement)),
-                Err(failure) if runs.is_empty() => return Err(failure),
-                Err(failure) => {
-                    partial = Some(failure.to_string());
-                    break 'pairs;
-                }
-            }
-            partial = runs.last().and_then(|it| it.partial.clone());
-            if partial.is_some() {
-                break 'pairs;
-            }
+/// Runs all contenders in their order, again and again. Also returns why that ended early.
+fn alternate<const N: usize>(
+    arena: &mut Arena,
+    round_count: u32,
+) -> Result<([Row; N], Option<String>), String> {
+    let mut rows: [Row; N] = std::array::from_fn(Row::new);
+    let mut turns = (0..round_count).flat_map(|_| 0..N);
+    let partial = turns
+        .find_map(|index| take_round(arena, &mut [&mut rows[index]], 0, Turn::default()).err());
+    rows.iter_mut().for_each(|it| it.describe(arena));
+    match partial {
+        Some(why) if rows.iter().any(|it| it.refusal.is_some()) || rows[0].runs.is_empty() => {
+            Err(why)
         }
-    }
-    let [a, b] = runs;
-    Ok((preparations, Comparison::new(a, b, partial)))
-}
-
-type Figure = fn(&Figures) -> Option<f64>;
-
-fn compared<T>(of: impl Fn(Figure) -> Option<T>) -> Compared<T> {
-    Compared {
-        rate: of(|it| it.rate),
-        p50_us: of(|it| Some(it.latency.as_ref()?.p50_us)),
-        p99_us: of(|it| Some(it.latency.as_ref()?.p99_us)),
-        p99_9_us: of(|it| Some(it.latency.as_ref()?.p99_9_us)),
-        server_cpu_us_per_request: of(|it| it.server.as_ref()?.cpu_us_per_request),
+        partial => Ok((rows, partial)),
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-    use std::time::Duration;
+/// Carries out `run`.
+pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, String> {
+    let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
+    let (mut arena, targets) = arena_of(vec![(side, None)], &options.server, &options.measure)?;
+    let setting = Setting::of(command, &options.measure, &targets)?;
+    let ([row], partial) = alternate(&mut arena, options.rounds)?;
+    Ok(RunReport::new(setting, row, partial))
+}
 
-    use super::*;
-    use crate::record::{Answer, Recorder};
-    use crate::statistics::Verdict;
-    use crate::target::{GeneratorCost, Measurement};
-    use crate::workload::Operation;
+/// Both sides of `compare`, with their names.
+pub(crate) fn sides(options: &CompareOptions) -> Result<Vec<(Side, Option<String>)>, String> {
+    let a =
+        Side::new(&options.a.target()?, &options.a_commands, " as A", "--a-cmd").map_err(text)?;
+    let b =
+        Side::new(&options.b.target()?, &options.b_commands, " as B", "--b-cmd").map_err(text)?;
+    Ok(vec![(a, options.a_name.clone()), (b, options.b_name.clone())])
+}
 
-    /// Answers the given numbers of requests per second in its runs, one after another; then it
-    /// cannot be reached.
-    struct Scripted<'a> {
-        name: char,
-        rates: &'a [u64],
-        order: &'a std::cell::RefCell<String>,
+/// Carries out `compare` for two targets.
+pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<CompareReport, String> {
+    let (mut arena, targets) = arena_of(sides(options)?, &options.server, &options.measure)?;
+    let setting = Setting::of(command, &options.measure, &targets)?;
+    let ([a, b], partial) = alternate(&mut arena, options.pairs)?;
+    Ok(CompareReport { setting, comparison: Comparison::new(a, b, partial) })
+}
+
+/// Carries out `compare` for the saved reports of `run` or `capacity`: the new one is divided by the old one.
+pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineReport, String> {
+    let ((old_report, old_rounds), (new_report, new_rounds)) = (read(old)?, read(new)?);
+    let has_changed = |field: &&str| old_report.pointer(field) != new_report.pointer(field);
+    let changes =
+        CONDITIONS.into_iter().filter(has_changed).map(|it| it[1..].replace(['/', '_'], " "));
+    let all = |rounds: &[Summary], figure| {
+        rounds.iter().filter_map(|it| it.get(figure)).collect::<Vec<_>>()
+    };
+    let ratio = |figure| {
+        Ratio::unpaired(&all(&new_rounds, figure), &all(&old_rounds, figure), Figure::ALL.len())
+    };
+    Ok(BaselineReport {
+        schema: SCHEMA,
+        command,
+        names: [new, old].map(|it| it.display().to_string()),
+        means: [Summary::means(&new_rounds), Summary::means(&old_rounds)],
+        ratios: Summary::new(ratio),
+        changes: changes.collect(),
+    })
+}
+
+fn read(path: &Path) -> Result<(Value, Vec<Summary>), String> {
+    let refuse = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let file = std::fs::File::open(path).map_err(|error| refuse(&error))?;
+    let report: Value =
+        serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| refuse(&error))?;
+    if report["schema"] != SCHEMA {
+        return Err(refuse(&format!("this is no report with the schema {SCHEMA}")));
     }
-
-    impl Target for Scripted<'_> {
-        fn prepare(&mut self) -> Result<Preparation, Failure> {
-            Ok(Preparation::default())
-        }
-
-        fn measure(&mut self) -> Result<Measurement, Failure> {
-            self.order.borrow_mut().push(self.name);
-            let Some((&rate, rest)) = self.rates.split_first() else {
-                let source = std::io::Error::other("refused");
-                return Err(Failure::Connect { target: self.name.to_string(), source });
-            };
-            self.rates = rest;
-            let mut recorder = Recorder::default();
-            for _ in 0..rate {
-                recorder.record(Operation::Get, Duration::from_micros(100), Answer::Done);
-            }
-            Ok(Measurement {
-                operation_names: vec!["get".to_owned()],
-                timeline: Vec::new(),
-                recorder,
-                window: Duration::from_secs(1),
-                partial: None,
-                server: None,
-                generator: Some(GeneratorCost {
-                    threads: 1,
-                    cpus: BTreeSet::new(),
-                    busy_share: 0.5,
-                    starved_share: 0.0,
-                }),
-                engine_cpus: Vec::new(),
-                latency_stride: 1,
-            })
-        }
+    let mut notes = report["notes"].as_array().into_iter().flatten();
+    if let Some(note) = notes.find(|it| it["kind"] == "partial" || it["kind"] == "failure") {
+        return Err(refuse(&format!("its figures are not sound: {}", note["text"])));
     }
-
-    fn compare(a: &[u64], b: &[u64]) -> (Result<Comparison, Failure>, String) {
-        let order = std::cell::RefCell::new(String::new());
-        let mut a = Scripted { name: 'a', rates: a, order: &order };
-        let mut b = Scripted { name: 'b', rates: b, order: &order };
-        let comparison = alternate(&mut a, &mut b, 3);
-        (comparison.map(|it| it.1), order.into_inner())
+    let only_row = report["rows"].as_array().filter(|it| it.len() == 1).map(|it| &it[0]);
+    let rounds = Vec::<Summary>::deserialize(&only_row.unwrap_or(&report)["rounds"]);
+    let mut rounds = rounds
+        .map_err(|_| refuse(&"a report of `run`, or of `capacity` with one target, is needed"))?;
+    if rounds.iter().any(|it| it.rate.is_none()) {
+        return Err(refuse(&"a round has no rate"));
     }
-
-    #[test]
-    fn targets_alternate_and_ratios_are_pairwise() {
-        let (comparison, order) = compare(&[100, 300, 200], &[100, 100, 50]);
-        let comparison = comparison.unwrap();
-        assert_eq!(order, "ababab");
-        assert_eq!(comparison.partial, None);
-        let rates = Ratio::of([(1.0, 1.0), (3.0, 1.0), (4.0, 1.0)]);
-        assert_eq!(comparison.ratios.rate, rates);
-        assert_eq!(comparison.ratios.p50_us.unwrap().verdict, Verdict::NoDifference);
-        assert_eq!(comparison.ratios.server_cpu_us_per_request, None);
-        let a_rate = Spread { median: 200.0, min: 100.0, max: 300.0 };
-        assert_eq!(comparison.a_figures.rate, Some(a_rate));
+    // The other figures of two knees are those at two different rates.
+    if only_row.is_some_and(|it| !it["searches"][0].is_null()) {
+        rounds.iter_mut().for_each(|it| *it = Summary { rate: it.rate, ..Summary::default() });
     }
-
-    #[test]
-    fn target_that_goes_away_leaves_the_pairs_before() {
-        let (comparison, order) = compare(&[100, 300, 200], &[50]);
-        let comparison = comparison.unwrap();
-        assert_eq!(order, "abab");
-        assert_eq!(comparison.partial.as_deref(), Some("cannot connect to b: refused"));
-        assert_eq!(comparison.ratios.rate, Ratio::of([(100.0, 50.0)]));
-    }
-
-    #[test]
-    fn target_that_was_never_there_is_a_failure() {
-        let (comparison, order) = compare(&[100], &[]);
-        assert!(comparison.is_err());
-        assert_eq!(order, "ab");
-    }
+    Ok((report, rounds))
 }

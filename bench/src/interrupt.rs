@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 /// Why a report is partial when the user ended it.
 pub const REASON: &str = "interrupted by a signal";
@@ -21,7 +21,7 @@ static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 ///
 /// When the system refuses.
 pub fn listen() -> io::Result<()> {
-    for signal in [SIGHUP, SIGINT, SIGTERM] {
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(shared()))?;
     }
     Ok(())

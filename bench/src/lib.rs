@@ -6,17 +6,21 @@
 //! | [`keys`], [`workload`] | the requests, as a pure function of the seed |
 //! | [`pace`] | the intended start of each request |
 //! | [`record`] | latencies and errors |
-//! | [`timeline`], [`progress`] | the same over time, and a progress line |
+//! | [`timeline`], [`progress`], [`live`] | the same over time, a progress line, and Prometheus |
 //! | [`target`] | the stores that can be loaded |
 //! | [`server`] | servers that this program starts and stops |
 //! | [`interrupt`] | ends the program early for the user |
 //! | [`proc`] | figures of `/proc` about the server and the machine |
-//! | [`statistics`] | statistics of pairs of figures |
-//! | [`compare`] | two targets in turn |
+//! | [`arena`] | measures one of several targets, while the others rest |
+//! | [`rounds`] | their turns, their knees, and which is the best |
+//! | [`summary`], [`statistics`] | the figures that are compared, and their intervals |
+//! | [`threshold`] | conditions that fail a build |
+//! | `compare` | one or two targets, or two saved reports |
+//! | [`tune`] | the options of GridKV for a workload |
 //! | [`cluster`] | nodes on this machine, and the effects of faults |
 //! | [`report`] | tables, JSON and pages |
 //! | [`responder`] | a server that does nothing, to measure this program itself |
-//! | [`sweep`] | one target with many values of a knob |
+//! | [`sweep`] | one target with many values of a knob; the capacity of several |
 //! | [`transport`] | the transports between nodes |
 //!
 //! # Invariants
@@ -28,10 +32,12 @@
 
 #![forbid(unsafe_code)]
 
+pub mod arena;
 pub mod cluster;
-pub mod compare;
+mod compare;
 pub mod interrupt;
 pub mod keys;
+pub mod live;
 pub mod options;
 pub mod pace;
 pub mod proc;
@@ -39,136 +45,130 @@ pub mod progress;
 pub mod record;
 pub mod report;
 pub mod responder;
+pub mod rounds;
 pub mod server;
 pub mod statistics;
+pub mod summary;
 pub mod sweep;
 pub mod target;
+pub mod threshold;
 pub mod timeline;
 pub mod transport;
+pub mod tune;
 pub mod workload;
 
 use options::{
-    ClusterOptions, Command, CompareOptions, OutputOptions, RespondOptions, RunOptions,
-    SweepOptions, TargetName,
+    AgentOptions, ClusterOptions, Command, Compared, OutputOptions, RespondOptions, join,
+    without_passwords,
 };
-use report::{ClusterReport, CompareReport, Figures, Report, RunReport, Setting, publish};
+use report::{ClusterReport, Figures, Report, Setting, publish};
 use responder::Responder;
-use server::{Running, Side, Values};
+use sweep::Plan;
 
-/// Runs a command, and prints the report.
+/// Why the program does not end well, in one line.
+#[derive(Debug)]
+pub enum Stop {
+    /// There is no report, or it is partial or not reliable.
+    Failure(String),
+    /// A condition of `--fail-if` holds.
+    Threshold(String),
+}
+
+impl From<String> for Stop {
+    fn from(why: String) -> Self {
+        Self::Failure(why)
+    }
+}
+
+/// Runs the command that was read from `words`, and prints the report.
 ///
 /// # Errors
 ///
-/// One line, when there is no report or only a partial one.
-pub fn execute(command: Command, command_line: String) -> Result<(), String> {
+/// [`Stop`].
+pub fn execute(command: Command, words: &[String]) -> Result<(), Stop> {
+    let mut command = command.with_likeness(words)?;
     interrupt::listen().map_err(|error| format!("signals cannot be handled: {error}"))?;
     server::orphans::adopt().map_err(|error| format!("orphans cannot be adopted: {error}"))?;
+    let is_ratio = matches!(command, Command::Compare(_));
+    if let Some((_, output)) = command.options() {
+        output.fail_if.iter().try_for_each(|it| it.check(is_ratio))?;
+        export(output.prometheus)?;
+    }
+    let line = join(&without_passwords(words));
     match command {
-        Command::Run(options) => run(&options, command_line),
-        Command::Compare(options) => compare_targets(&options, command_line),
-        Command::Cluster(options) => load_cluster(&options, command_line),
-        Command::Respond(options) => respond(&options),
-        Command::Sweep(options) => sweep_target(&options, command_line),
-        Command::Transport(options) => transport::run(&options),
+        Command::Capacity(it) => end(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio),
+        Command::Tune(it) => {
+            let report = tune::run(&it, line)?;
+            let saved = report.toml().map_or(Ok(()), |text| std::fs::write(&it.toml, text));
+            end(&it.output, &report, is_ratio)?;
+            Ok(saved.map_err(|error| format!("cannot write {}: {error}", it.toml.display()))?)
+        }
+        Command::Run(it) => end(&it.output, &compare::run(&it, line)?, is_ratio),
+        Command::Compare(it) => match (&it.a, &it.b) {
+            (Compared::File(old), Compared::File(new)) => {
+                end(&it.output, &compare::files(old, new, line)?, is_ratio)
+            }
+            _ if it.has_knees() => end(&it.output, &Plan::of_knees(&it)?.run(line)?, is_ratio),
+            _ => end(&it.output, &compare::targets(&it, line)?, is_ratio),
+        },
+        Command::Sweep(it) => end(&it.output, &Plan::of_sweep(&it)?.run(line)?, is_ratio),
+        Command::Cluster(it) => end(&it.output, &load_cluster(&it, line)?, is_ratio),
+        Command::Respond(it) => Ok(respond(&it)?),
+        Command::Transport(it) => Ok(transport::run(&it)?),
+        Command::Agent(it) => Ok(serve_as_agent(&it)?),
     }
 }
 
-fn run(options: &RunOptions, command_line: String) -> Result<(), String> {
-    let workload = options.measure.workload.workload()?;
-    let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
-    let layout = side.layout(&Values::new(), &options.server).map_err(text)?;
-    options.measure.check(layout.target())?;
-    let mut server = layout.start().map_err(text)?;
-    let name = server.target().clone();
-    let setting = Setting::observe(command_line, &workload, &options.measure, &[&name]);
-    let mut target = target::open(&name, &workload, &options.measure).map_err(text)?;
-    let measured = target.prepare().and_then(|it| Ok((it, target.measure()?)));
-    let (preparation, measurement) =
-        measured.map_err(|failure| with_obituary(text(failure), [&mut server]))?;
-    let mut figures = Figures::new(&measurement);
-    if figures.partial.is_none() && interrupt::is_set() {
-        figures.partial = Some(interrupt::REASON.to_owned());
+/// Publishes a report, and judges it.
+fn end(output: &OutputOptions, report: &impl Report, is_ratio: bool) -> Result<(), Stop> {
+    publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
+    report.failure().map_or(Ok(()), Err)?;
+    let figures = report.judged(is_ratio);
+    for threshold in &output.fail_if {
+        threshold.judge(&figures, is_ratio)?.map_or(Ok(()), |why| Err(Stop::Threshold(why)))?;
     }
-    let errors_max = options.measure.errors_max;
-    let wrong = verdict(figures.partial.clone(), std::iter::once(&figures), errors_max);
-    let report = RunReport { setting, target: name.to_string(), preparation, figures };
-    write(&options.output, &report)?;
-    wrong.map_or(Ok(()), |why| Err(with_obituary(why, [&mut server])))
+    Ok(())
 }
 
-fn compare_targets(options: &CompareOptions, command_line: String) -> Result<(), String> {
-    let workload = options.measure.workload.workload()?;
-    let a = Side::new(&options.a, &options.a_commands, " as A", "--a-cmd").map_err(text)?;
-    let b = Side::new(&options.b, &options.b_commands, " as B", "--b-cmd").map_err(text)?;
-    let a = a.layout(&Values::new(), &options.server).map_err(text)?;
-    let b = b.layout(&Values::new(), &options.server).map_err(text)?;
-    options.measure.check(a.target())?;
-    options.measure.check(b.target())?;
-    let mut a_server = a.start().map_err(text)?;
-    let mut b_server = b.start().map_err(text)?;
-    let (a_name, b_name) = (a_server.target().clone(), b_server.target().clone());
-    let setting = Setting::observe(command_line, &workload, &options.measure, &[&a_name, &b_name]);
-    let mut a = target::open(&a_name, &workload, &options.measure).map_err(text)?;
-    let mut b = target::open(&b_name, &workload, &options.measure).map_err(text)?;
-    let alternated = compare::alternate(&mut *a, &mut *b, options.pairs);
-    let (preparations, comparison) = alternated
-        .map_err(|failure| with_obituary(text(failure), [&mut a_server, &mut b_server]))?;
-    let runs = comparison.a.iter().chain(&comparison.b);
-    let wrong = verdict(comparison.partial.clone(), runs, options.measure.errors_max);
-    let called = |name: &Option<String>, target: &TargetName| {
-        name.clone().unwrap_or_else(|| target.to_string())
-    };
-    let targets = [called(&options.a_name, &a_name), called(&options.b_name, &b_name)];
-    let report = CompareReport { setting, targets, preparations, comparison };
-    write(&options.output, &report)?;
-    wrong.map_or(Ok(()), |why| Err(with_obituary(why, [&mut a_server, &mut b_server])))
-}
-
-fn sweep_target(options: &SweepOptions, command_line: String) -> Result<(), String> {
-    let workload = options.measure.workload.workload()?;
-    let plan = sweep::Plan::new(options)?;
-    let mut measure = options.measure.clone();
-    if options.knee.is_some() {
-        measure.rate = Some(options.knee_start);
-    }
-    let setting = Setting::observe(command_line, &workload, &measure, &[plan.target()]);
-    let report = plan.run(setting)?;
-    write(&options.output, &report)?;
-    let found = report.points.iter().map(|it| &it.figures).filter(|_| options.knee.is_none());
-    verdict(report.partial.clone(), found, options.measure.errors_max).map_or(Ok(()), Err)
-}
-
-fn load_cluster(options: &ClusterOptions, command_line: String) -> Result<(), String> {
+fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterReport, String> {
     let workload = options.measure.workload.workload()?;
     // Before any node is started.
     options.faults().map_err(text)?;
-    let observe = |target| Setting::observe(command_line, &workload, &options.measure, &[target]);
+    if !options.measure.agents.is_empty() {
+        return Err("the nodes of `cluster` serve this machine only: leave out --agent".to_owned());
+    }
+    live::set_target("cluster");
     let outcome = cluster::run(options, &workload).map_err(text)?;
-    let figures = Figures::new(&outcome.measurement);
-    let errors_max = options.measure.errors_max;
-    let wrong = verdict(figures.partial.clone(), std::iter::once(&figures), errors_max);
-    let report = ClusterReport {
-        setting: observe(&outcome.target),
+    let node_options: Vec<String> =
+        options.node.iter().flat_map(|it| it.0.iter().cloned()).collect();
+    Ok(ClusterReport {
+        setting: Setting::observe(command, &workload, &options.measure, &[&outcome.target]),
         nodes: options.nodes,
         replicas: options.replica_count(),
         consistency: options.consistency.clone(),
-        node_options: options.node.iter().flat_map(|it| it.0.iter().cloned()).collect(),
+        node_options: without_passwords(&node_options),
         target: outcome.target.to_string(),
         preparation: outcome.preparation,
-        figures,
+        figures: Figures {
+            offered_rate: options.measure.rate,
+            ..Figures::new(&outcome.measurement)
+        },
         events: outcome.events,
         effects: outcome.effects,
-    };
-    write(&options.output, &report)?;
-    wrong.map_or(Ok(()), Err)
+    })
 }
 
-/// A failure, with the server that has died and caused it.
-fn with_obituary<'a>(why: String, servers: impl IntoIterator<Item = &'a mut Running>) -> String {
-    match servers.into_iter().find_map(Running::obituary) {
-        Some(obituary) => format!("{why}; {obituary}"),
-        None => why,
-    }
+fn export(address: Option<std::net::SocketAddr>) -> Result<(), String> {
+    address
+        .map_or(Ok(()), |it| live::serve(it).map_err(|error| format!("--prometheus {it}: {error}")))
+}
+
+fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {
+    export(options.prometheus)?;
+    // An agent works without its output, too.
+    target::agent::serve(options.listen, |address| {
+        drop(report::print(&format!("listening at {address}\n")));
+    })
 }
 
 /// Serves until a signal comes.
@@ -178,19 +178,6 @@ fn respond(options: &RespondOptions) -> Result<(), String> {
     let address = responder.address().map_err(failed)?;
     report::print(&format!("listening at {address}\n")).map_err(failed)?;
     responder.serve(interrupt::flag()).map_err(failed)
-}
-
-fn write(output: &OutputOptions, report: &impl Report) -> Result<(), String> {
-    publish(output, report).map_err(|error| format!("cannot write the report: {error}"))
-}
-
-/// The reason why the measurements are incomplete or not reliable.
-fn verdict<'a>(
-    partial: Option<String>,
-    mut figures: impl Iterator<Item = &'a Figures>,
-    errors_max: f64,
-) -> Option<String> {
-    partial.or_else(|| figures.find_map(|it| it.too_many_errors(errors_max)))
 }
 
 fn text(error: impl std::error::Error) -> String {

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::ErrorKind;
-use gridkv_bench::options::{Cli, without_password};
-use gridkv_bench::{execute, report};
+use gridkv_bench::options::{Cli, one_line};
+use gridkv_bench::{Stop, execute, report};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -15,25 +15,23 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The usual exit status for an invalid command line.
 const USAGE_STATUS: u8 = 2;
 
+/// The exit status when a condition of `--fail-if` holds: the measurement has worked, and its news is bad.
+const THRESHOLD_STATUS: u8 = 3;
+
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return refuse(&error),
     };
-    match execute(cli.command, command_line()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            report::print_failure(&failure);
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// The command line in a form that can be given to a shell again, without passwords.
-fn command_line() -> String {
     let words: Vec<String> =
-        std::env::args_os().map(|word| without_password(&word.to_string_lossy())).collect();
-    shlex::try_join(words.iter().map(String::as_str)).unwrap_or_else(|_| words.join(" "))
+        std::env::args_os().map(|it| it.to_string_lossy().into_owned()).collect();
+    let (why, status) = match execute(cli.command, &words) {
+        Ok(()) => return ExitCode::SUCCESS,
+        Err(Stop::Failure(why)) => (why, ExitCode::FAILURE),
+        Err(Stop::Threshold(why)) => (why, ExitCode::from(THRESHOLD_STATUS)),
+    };
+    report::print_failure(&why);
+    status
 }
 
 /// Prints help if it was requested, otherwise the error, on one line.
@@ -48,9 +46,6 @@ fn refuse(error: &clap::Error) -> ExitCode {
         let _ = error.print();
         return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(USAGE_STATUS));
     }
-    let text = error.to_string();
-    let what = text.split("\n\n").next().unwrap_or_default();
-    let words: Vec<&str> = what.split_whitespace().collect();
-    report::print_failure(words.join(" ").trim_start_matches("error: "));
+    report::print_failure(&one_line(error));
     ExitCode::from(USAGE_STATUS)
 }

@@ -83,6 +83,12 @@ impl ServerProcess {
         self
     }
 
+    /// The processes with these ids.
+    #[must_use]
+    pub const fn of(process_ids: Vec<u32>) -> Self {
+        Self { process_ids }
+    }
+
     /// This process.
     #[must_use]
     pub fn this() -> Self {

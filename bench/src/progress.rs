@@ -44,7 +44,7 @@ impl Progress {
         self.written_at = Some(now);
         let text = self.line(timeline, now);
         // If standard error is closed, there is no place to report it.
-        let _ = write!(io::stderr(), "\r{text}\x1b[K");
+        let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::live::target());
     }
 
     fn line(&self, timeline: &Timeline, now: Instant) -> String {

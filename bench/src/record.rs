@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::timeline::Feed;
 use crate::workload::Operation;
@@ -19,9 +19,31 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 const CURVE_TICKS_PER_HALF: u32 = 5;
 
 /// Latencies of one kind.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "Counts", into = "Counts")]
 pub struct Latencies {
     nanoseconds: Histogram<u64>,
+}
+
+/// Latencies in nanoseconds, each with how often it was seen.
+pub(crate) type Counts = Vec<(u64, u32)>;
+
+impl From<Latencies> for Counts {
+    fn from(latencies: Latencies) -> Self {
+        let count = |it: u64| u32::try_from(it).unwrap_or(u32::MAX);
+        let recorded = latencies.nanoseconds.iter_recorded();
+        recorded.map(|it| (it.value_iterated_to(), count(it.count_at_value()))).collect()
+    }
+}
+
+impl From<Counts> for Latencies {
+    fn from(counts: Counts) -> Self {
+        let mut latencies = Self::new();
+        for (value, count) in counts {
+            latencies.nanoseconds.saturating_record_n(value, count.into());
+        }
+        latencies
+    }
 }
 
 impl Default for Latencies {
@@ -62,6 +84,13 @@ impl Latencies {
     pub fn count_above(&self, bound: Duration) -> u64 {
         let bound = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
         self.count() - self.nanoseconds.count_between(0, bound)
+    }
+
+    /// The latency in microseconds at a percentile from 0 to 100; `None` without any latency.
+    #[must_use]
+    pub fn percentile_us(&self, percentile: f64) -> Option<f64> {
+        let nanoseconds = self.nanoseconds.value_at_percentile(percentile);
+        (!self.nanoseconds.is_empty()).then(|| nanoseconds as f64 / 1000.0)
     }
 
     /// The histogram, in nanoseconds.
@@ -117,7 +146,7 @@ pub struct LatencySummary {
 }
 
 /// Errors, which are shown beside every rate.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Errors {
     /// Number of requests that the target refused.
     pub error_replies: u64,
@@ -205,8 +234,20 @@ pub struct Group {
     pub first_error: Option<String>,
 }
 
+/// The replies that arrived within the window of a measurement, whenever their requests began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replies {
+    /// Those without an error.
+    pub completed: u64,
+    /// Error replies.
+    pub refused: u64,
+}
+
 /// The measurements of one load thread.
-#[derive(Clone, Debug, Default)]
+///
+/// Latencies and errors are those of the requests that *began* within the window, so that a stall is not left out. Rates
+/// and costs are those of the requests that *ended* within it: a target that is behind answers the others later.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Recorder {
     /// By the operation's index.
     operations: Vec<Option<Box<Latencies>>>,
@@ -222,7 +263,13 @@ pub struct Recorder {
     pub missing: u64,
     /// The errors.
     pub errors: Errors,
+    /// `None` where all requests begin and end within the window.
+    replies: Option<Replies>,
+    /// The start of the window, and its end if that is known beforehand.
+    #[serde(skip)]
+    window: Option<(Instant, Option<Instant>)>,
     /// The thread's feed of the time line.
+    #[serde(skip)]
     feed: Option<Feed>,
 }
 
@@ -231,6 +278,35 @@ impl Recorder {
     #[must_use]
     pub fn feeding(feed: Feed) -> Self {
         Self { feed: Some(feed), ..Self::default() }
+    }
+
+    /// Like [`Self::feeding`], for requests that may end outside of the window from `start` to `end`.
+    #[must_use]
+    pub fn within(feed: Feed, start: Instant, end: Option<Instant>) -> Self {
+        let (replies, window) = (Some(Replies::default()), Some((start, end)));
+        Self { replies, window, ..Self::feeding(feed) }
+    }
+
+    /// The replies that arrived within the window.
+    #[must_use]
+    pub fn replies(&self) -> Replies {
+        let all = Replies { completed: self.completed, refused: self.errors.error_replies };
+        self.replies.unwrap_or(all)
+    }
+
+    /// Adds the end of a request, without its latency: alone, for one that began before the window.
+    #[inline]
+    pub fn record_end(&mut self, sample: Sample, answer: Answer) {
+        if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
+            if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
+                return;
+            }
+            replies.completed += u64::from(!answer.is_error());
+            replies.refused += u64::from(answer == Answer::Refused);
+        }
+        if let Some(feed) = &mut self.feed {
+            feed.record(sample.ended_at, sample.response, answer);
+        }
     }
 
     /// Adds an answered request. The latency of error replies counts, too, as a client waits for
@@ -256,9 +332,7 @@ impl Recorder {
         if let Some(service) = sample.service {
             self.service.get_or_insert_default().record(service);
         }
-        if let Some(feed) = &mut self.feed {
-            feed.record(sample.ended_at, sample.response, answer);
-        }
+        self.record_end(sample, answer);
     }
 
     /// Adds a request with an error reply.
@@ -305,6 +379,11 @@ impl Recorder {
         }
         if let Some(service) = &other.service {
             self.service.get_or_insert_default().add(service);
+        }
+        if let Some(Replies { completed, refused }) = other.replies {
+            let sum = self.replies.get_or_insert_default();
+            sum.completed += completed;
+            sum.refused += refused;
         }
         self.unsent.add(&other.unsent);
         self.send_delays.add(&other.send_delays);

@@ -3,40 +3,42 @@
 //! JSON fields have their unit in their names. A figure that could not be measured is absent
 //! (`null`), never zero.
 
-mod cluster;
+mod csv;
 pub mod hgrm;
 pub mod html;
+mod kinds;
 mod markdown;
 mod notes;
 mod pages;
 mod publish;
-mod sweep;
 mod tables;
 mod text;
-mod words;
+pub(crate) mod units;
+pub(crate) mod words;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use crate::compare::Comparison;
 use crate::options::{CallStyle, MeasureOptions, TargetName};
 use crate::pace::{Arrivals, Pace};
 use crate::proc::Machine;
 use crate::record::{Errors, Latencies, LatencySummary};
-use crate::target::{Measurement, Preparation};
+use crate::target::Measurement;
 use crate::timeline::TimelinePoint;
 use crate::workload::{Operation, Workload};
 
-use html::{Note, Page};
-
-pub use cluster::ClusterReport;
+pub use kinds::{
+    BaselineReport, ClusterReport, CompareReport, Comparison, KnobReport, RunReport, SweepReport,
+    TuneReport,
+};
+pub use notes::Code;
 pub use publish::{Report, print, print_failure, publish, write_json};
-pub use sweep::{KneeReport, KnobReport, PointReport, SweepReport};
 
-/// The version of the JSON format. It changes when a field changes its meaning or is removed.
-pub const SCHEMA: &str = "gridkv-bench/2";
+/// The version of the JSON format, which `bench/README.md` describes. It changes when a field changes its meaning or is
+/// removed.
+pub const SCHEMA: &str = "gridkv-bench/3";
 
 /// The workload, the machine and the time of a run.
 #[derive(Clone, Debug, Serialize)]
@@ -56,6 +58,20 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// Like [`Setting::observe`], with the workload of the options.
+    pub(crate) fn of(
+        command: String,
+        options: &MeasureOptions,
+        targets: &[TargetName],
+    ) -> Result<Self, String> {
+        Ok(Self::observe(
+            command,
+            &options.workload.workload()?,
+            options,
+            &targets.iter().collect::<Vec<_>>(),
+        ))
+    }
+
     /// Describes a run that starts now on this machine.
     #[must_use]
     pub fn observe(
@@ -80,6 +96,10 @@ impl Setting {
 pub struct WorkloadReport {
     /// Its name, if it has one.
     pub name: Option<&'static str>,
+    /// The server or the files that it was taken from, in words.
+    pub origin: Option<String>,
+    /// Whether keys and sizes are those of files.
+    pub is_replayed: bool,
     /// Number of keys.
     pub keys: u64,
     /// The size of keys, in the form of the option.
@@ -116,7 +136,7 @@ impl WorkloadReport {
         let mix = workload.mix.parts().iter().map(|&(operation, share)| OperationShare {
             operation: workload.name_of(operation).to_owned(),
             command: match operation {
-                Operation::Command(index) => {
+                Operation::Command(index) if workload.trace.is_none() => {
                     Some(workload.commands[usize::from(index)].text.clone())
                 }
                 _ => None,
@@ -126,6 +146,8 @@ impl WorkloadReport {
         let seconds = |time: (Duration, Duration)| (time.0.as_secs_f64(), time.1.as_secs_f64());
         Self {
             name: workload.name,
+            origin: workload.origin.clone(),
+            is_replayed: workload.trace.is_some(),
             keys: workload.key_count,
             key_bytes: workload.key_sizes.to_string(),
             value_bytes: workload.value_sizes.to_string(),
@@ -151,11 +173,30 @@ pub struct LoadReport {
     pub threads: Option<usize>,
     pub calls: Option<&'static str>,
     pub batch: Option<usize>,
+    pub agents: usize,
+    pub duration_seconds: Option<f64>,
     pub warmup_seconds: f64,
     pub errors_max: f64,
 }
 
 impl LoadReport {
+    /// Leaves out what a knob changes from point to point.
+    pub(crate) fn vary(&mut self, knob: &str) {
+        match knob {
+            "connections" => self.connections = None,
+            "pipeline" => self.pipeline = None,
+            "threads" => self.threads = None,
+            "batch" => self.batch = None,
+            "rate" => self.search(),
+            _ => {}
+        }
+    }
+
+    /// Notes that the loop is open, at rates that change.
+    pub(crate) fn search(&mut self) {
+        (self.pace, self.offered_rate) = ("open", None);
+    }
+
     fn new(options: &MeasureOptions, targets: &[&TargetName]) -> Self {
         let any = |is: fn(&TargetName) -> bool| targets.iter().any(|&it| is(it));
         let is_called = any(|it| *it != TargetName::InCore);
@@ -180,6 +221,8 @@ impl LoadReport {
                 CallStyle::Batch => "batch",
             }),
             batch: any(|it| *it == TargetName::InCore).then_some(options.engine.batch),
+            agents: options.agents.len(),
+            duration_seconds: options.requests.is_none().then_some(options.duration.as_secs_f64()),
             warmup_seconds: options.warmup.as_secs_f64(),
             errors_max: options.errors_max,
         }
@@ -193,10 +236,16 @@ pub struct Figures {
     pub partial: Option<String>,
     /// Length of the measurement.
     pub seconds: f64,
-    /// Number of requests that were answered without an error.
+    /// Requests per second that were to start, in an open loop.
+    pub offered_rate: Option<f64>,
+    /// Number of requests that began within the measurement, and were answered without an error.
     pub requests: u64,
-    /// These requests per second.
+    /// Replies without an error per second that arrived within the measurement.
     pub rate: Option<f64>,
+    /// The latency at the percentile of the bound, if there is one.
+    pub bounded_us: Option<f64>,
+    /// Another target that was not started here, and has used CPUs meanwhile.
+    pub rival: Option<Rival>,
     /// The errors.
     pub errors: Errors,
     /// Number of reads that found no key.
@@ -227,7 +276,16 @@ pub struct Figures {
     pub timeline: Vec<TimelinePoint>,
     /// All latencies, to be written to a file or summed.
     #[serde(skip)]
-    pub latencies: Latencies,
+    pub latencies: Option<Latencies>,
+}
+
+/// A server that did not rest.
+#[derive(Clone, Debug, Serialize)]
+pub struct Rival {
+    /// What it is called.
+    pub name: String,
+    /// Average number of CPUs that it kept busy.
+    pub cpus_busy: f64,
 }
 
 /// The latencies of one operation.
@@ -283,14 +341,18 @@ impl Figures {
     pub fn new(measurement: &Measurement) -> Self {
         let Measurement { recorder, window, partial, server, generator, .. } = measurement;
         let seconds = window.as_secs_f64();
-        let answered = recorder.completed + recorder.errors.error_replies;
+        let replies = recorder.replies();
+        let answered = replies.completed + replies.refused;
         let all = recorder.all();
         let per = |amount: f64, of: f64| (of > 0.0).then(|| amount / of);
         Self {
             partial: partial.clone(),
             seconds,
             requests: recorder.completed,
-            rate: per(recorder.completed as f64, seconds),
+            rate: per(replies.completed as f64, seconds),
+            offered_rate: None,
+            bounded_us: None,
+            rival: None,
             errors: recorder.errors.clone(),
             missing_keys: recorder.missing,
             latency: all.summary(),
@@ -318,14 +380,14 @@ impl Figures {
             }),
             engine_cpus: measurement.engine_cpus.clone(),
             rate_per_core: per(
-                recorder.completed as f64,
+                replies.completed as f64,
                 seconds * measurement.engine_cpus.len() as f64,
             ),
             latency_stride: measurement.latency_stride,
             curve: all.curve(),
             curve_service: recorder.service.as_ref().map(|it| it.curve()).unwrap_or_default(),
             timeline: measurement.timeline.clone(),
-            latencies: all,
+            latencies: Some(all),
         }
     }
 
@@ -344,9 +406,9 @@ impl Figures {
             let first = self.errors.first_error_reply.as_ref();
             let first = first.map(|it| format!("; the first: {it}")).unwrap_or_default();
             format!(
-                "{:.4} % of the requests failed, --errors-max is {:.4} %{first}",
-                found * 100.0,
-                share * 100.0
+                "{} of the requests failed, --errors-max is {}{first}",
+                units::percent(found),
+                units::percent(share)
             )
         })
     }
@@ -365,128 +427,12 @@ fn operations(measurement: &Measurement) -> Vec<OperationFigures> {
     named.collect()
 }
 
-/// The report of `run`.
-#[derive(Clone, Debug, Serialize)]
-pub struct RunReport {
-    /// The workload, the machine and the time.
-    #[serde(flatten)]
-    pub setting: Setting,
-    /// The target.
-    pub target: String,
-    /// The results of the preparation.
-    pub preparation: Preparation,
-    /// The measurement.
-    pub figures: Figures,
-}
-
-/// The report of `compare`.
-#[derive(Clone, Debug, Serialize)]
-pub struct CompareReport {
-    /// The workload, the machine and the time.
-    #[serde(flatten)]
-    pub setting: Setting,
-    /// The two targets.
-    pub targets: [String; 2],
-    /// The results of the preparation, for each target.
-    pub preparations: [Preparation; 2],
-    /// The runs, and their summary.
-    pub comparison: Comparison,
-}
-
-impl Report for RunReport {
-    fn table(&self) -> String {
-        text::run_table(self)
-    }
-
-    fn notes(&self) -> Vec<Note> {
-        notes::run(self)
-    }
-
-    fn page(&self) -> Page {
-        pages::run::page(self)
-    }
-
-    fn markdown(&self, title: Option<&str>) -> String {
-        markdown::run(title, self)
-    }
-
-    fn latencies(&self) -> Vec<(&'static str, Latencies)> {
-        vec![("", self.figures.latencies.clone())]
-    }
-}
-
-impl Report for CompareReport {
-    fn table(&self) -> String {
-        text::comparison_table(self)
-    }
-
-    fn notes(&self) -> Vec<Note> {
-        notes::compare(self)
-    }
-
-    fn page(&self) -> Page {
-        pages::compare::page(self)
-    }
-
-    fn markdown(&self, title: Option<&str>) -> String {
-        markdown::comparison(title, self)
-    }
-
-    fn latencies(&self) -> Vec<(&'static str, Latencies)> {
-        vec![("a", sum(&self.comparison.a)), ("b", sum(&self.comparison.b))]
-    }
-}
-
-impl Report for SweepReport {
-    fn table(&self) -> String {
-        text::sweep_table(self)
-    }
-
-    fn notes(&self) -> Vec<Note> {
-        notes::sweep(self)
-    }
-
-    fn page(&self) -> Page {
-        pages::sweep::page(self)
-    }
-
-    fn markdown(&self, title: Option<&str>) -> String {
-        markdown::sweep(title, self)
-    }
-
-    fn latencies(&self) -> Vec<(&'static str, Latencies)> {
-        Vec::new()
-    }
-}
-
-impl Report for ClusterReport {
-    fn table(&self) -> String {
-        text::cluster_table(self)
-    }
-
-    fn notes(&self) -> Vec<Note> {
-        notes::cluster(self)
-    }
-
-    fn page(&self) -> Page {
-        pages::cluster::page(self)
-    }
-
-    fn markdown(&self, title: Option<&str>) -> String {
-        markdown::cluster(title, self)
-    }
-
-    fn latencies(&self) -> Vec<(&'static str, Latencies)> {
-        vec![("", self.figures.latencies.clone())]
-    }
-}
-
 /// The latencies of several runs together.
 fn sum(runs: &[Figures]) -> Latencies {
     let mut sum = Latencies::new();
-    runs.iter().for_each(|it| sum.add(&it.latencies));
+    runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));
     sum
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

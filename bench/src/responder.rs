@@ -34,7 +34,7 @@ const LISTENER: u64 = u64::MAX;
 /// One pause in the service of all connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// Time from the first request other than `PING` until it begins.
+    /// Time from the first request other than `PING` and `INFO` until it begins.
     pub after: Duration,
     /// Its length.
     pub length: Duration,
@@ -158,7 +158,7 @@ impl Responder {
 }
 
 impl Peer {
-    /// Reads, answers and writes once. Returns whether there was a request other than `PING`.
+    /// Reads, answers and writes once. Returns whether there was a request other than `PING` and `INFO`.
     fn turn(&mut self, epoll: &OwnedFd, index: usize) -> io::Result<bool> {
         let mut is_asked = false;
         if !self.awaits_room {
@@ -187,7 +187,7 @@ impl Peer {
             match self.parser.parse(input, &limits, &mut self.arguments) {
                 Ok(Step::Request { consumed }) => {
                     let name = self.arguments.get(0, input);
-                    is_asked |= name != b"PING";
+                    is_asked |= name != b"PING" && name != b"INFO";
                     self.output.extend_from_slice(match name {
                         b"GET" => b"$2\r\nok\r\n",
                         b"PING" => b"+PONG\r\n",

@@ -1,17 +1,18 @@
-//! Statistics of pairs of figures.
+//! Means of repeated runs and of their ratios, with confidence intervals.
 //!
 //! Two runs of one program differ because of other load on the machine. A ratio is taken within a
-//! pair, so that disturbances that last for minutes cancel out. The rest is noise, and [`Ratio`]
-//! says whether the pairs show more than that.
+//! round, so that disturbances that last for minutes cancel out. The rest is noise, and [`Ratio`]
+//! says whether the rounds show more than that.
 //!
-//! # How a ratio is judged
-//!
-//! Ratios multiply, so their mean is the geometric one: the mean of their logarithms, for which the
-//! 95 % confidence interval is Student's, with one degree of freedom less than there are pairs.
-//! When 1 lies within the interval, the pairs show no difference. Of comparisons of two equal sides
-//! one in twenty claims one nevertheless.
+//! Disturbances multiply, so means are geometric: those of logarithms, whose confidence interval is Student's. Of two
+//! equal sides, one interval in twenty misses 1 nevertheless. Where a *family* of several is looked at, each is widened so
+//! that this holds for all of them together (Bonferroni).
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use statrs::distribution::{ContinuousCDF, StudentsT};
+
+/// The chance that any interval of a family misses the truth.
+const ERROR_SHARE: f64 = 0.05;
 
 /// A figure over some runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -55,92 +56,113 @@ pub enum Verdict {
     Undecidable,
 }
 
-/// The first figure divided by the second, over all pairs.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Ratio {
-    /// Number of pairs.
-    pub pairs: usize,
-    /// The geometric mean.
+/// The geometric mean of a figure over some runs.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Estimate {
+    /// Number of runs.
+    pub count: usize,
+    /// The mean.
     pub mean: f64,
-    /// Lower end of its 95 % confidence interval; `None` with fewer than two pairs.
+    /// Lower end of its confidence interval; `None` with fewer than two runs.
     pub interval_low: Option<f64>,
     /// Upper end of the interval.
     pub interval_high: Option<f64>,
-    /// The median.
-    pub median: f64,
-    /// The smallest.
-    pub min: f64,
-    /// The largest.
-    pub max: f64,
-    /// The result of the comparison.
+}
+
+impl Estimate {
+    /// The mean with its 95 % interval; `None` when there are no figures, or one is not positive.
+    #[must_use]
+    pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
+        Some(Logarithms::of(figures)?.estimate(1))
+    }
+
+    /// A figure that was measured once.
+    #[must_use]
+    pub const fn single(figure: f64) -> Self {
+        Self { count: 1, mean: figure, interval_low: None, interval_high: None }
+    }
+
+    /// Both ends of the interval.
+    #[must_use]
+    pub fn interval(&self) -> Option<(f64, f64)> {
+        self.interval_low.zip(self.interval_high)
+    }
+}
+
+/// The mean of some logarithms, and how certain it is.
+struct Logarithms {
+    count: usize,
+    mean: f64,
+    /// The variance of the mean, and its degrees of freedom.
+    noise: Option<(f64, f64)>,
+}
+
+impl Logarithms {
+    fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let all: Vec<f64> = figures.into_iter().map(f64::ln).collect();
+        let count = all.len() as f64;
+        let mean = all.iter().sum::<f64>() / count;
+        let squares: f64 = all.iter().map(|it| (it - mean).powi(2)).sum();
+        let noise = (all.len() > 1).then(|| (squares / (count - 1.0) / count, count - 1.0));
+        mean.is_finite().then_some(Self { count: all.len(), mean, noise })
+    }
+
+    fn estimate(&self, family: usize) -> Estimate {
+        let quantile = 1.0 - ERROR_SHARE / 2.0 / family.max(1) as f64;
+        let reach = self.noise.and_then(|(variance, freedom)| {
+            Some(StudentsT::new(0.0, 1.0, freedom).ok()?.inverse_cdf(quantile) * variance.sqrt())
+        });
+        Estimate {
+            count: self.count,
+            mean: self.mean.exp(),
+            interval_low: reach.map(|it| (self.mean - it).exp()),
+            interval_high: reach.map(|it| (self.mean + it).exp()),
+        }
+    }
+}
+
+/// The first figure divided by the second.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Ratio {
+    /// The ratio.
+    #[serde(flatten)]
+    pub estimate: Estimate,
+    /// Where 1 lies beside its interval.
     pub verdict: Verdict,
 }
 
 impl Ratio {
-    /// The ratios of `pairs`; `None` when there are none, or one has a figure that is not positive.
+    /// The ratio within `pairs`, as one of a `family` of ratios. `None` when there are no pairs, or a figure is not
+    /// positive.
     #[must_use]
-    pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>) -> Option<Self> {
-        let mut ratios = Vec::new();
-        for (a, b) in pairs {
-            let ratio = a / b;
-            if !(a > 0.0 && b > 0.0 && ratio.is_normal()) {
-                return None;
-            }
-            ratios.push(ratio);
-        }
-        let Spread { median, min, max } = Spread::of(ratios.iter().copied())?;
-        let logarithms: Vec<f64> = ratios.iter().map(|it| it.ln()).collect();
-        let count = logarithms.len() as f64;
-        let mean = logarithms.iter().sum::<f64>() / count;
-        let interval = (logarithms.len() > 1).then(|| {
-            let squares: f64 = logarithms.iter().map(|it| (it - mean).powi(2)).sum();
-            let error = (squares / (count - 1.0) / count).sqrt();
-            let reach = t_quantile(logarithms.len() - 1) * error;
-            ((mean - reach).exp(), (mean + reach).exp())
+    pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>, family: usize) -> Option<Self> {
+        let ratios = pairs.into_iter().map(|(a, b)| if b > 0.0 { a / b } else { f64::NAN });
+        Some(Self::judged(Logarithms::of(ratios)?.estimate(family)))
+    }
+
+    /// The ratio of runs that were not taken in turn, by Welch's approximation. It knows nothing of what else has changed
+    /// on the machine between them.
+    #[must_use]
+    pub fn unpaired(a: &[f64], b: &[f64], family: usize) -> Option<Self> {
+        let (a, b) = (Logarithms::of(a.iter().copied())?, Logarithms::of(b.iter().copied())?);
+        let noise = a.noise.zip(b.noise).map(|((a, a_freedom), (b, b_freedom))| {
+            let freedom = (a + b).powi(2) / (a * a / a_freedom + b * b / b_freedom);
+            // Without any noise that is no number.
+            (a + b, freedom.max(1.0))
         });
-        let verdict = match interval {
+        let difference = Logarithms { count: a.count.min(b.count), mean: a.mean - b.mean, noise };
+        Some(Self::judged(difference.estimate(family)))
+    }
+
+    fn judged(estimate: Estimate) -> Self {
+        let verdict = match estimate.interval() {
             None => Verdict::Undecidable,
             Some((low, _)) if low > 1.0 => Verdict::Higher,
             Some((_, high)) if high < 1.0 => Verdict::Lower,
             Some(_) => Verdict::NoDifference,
         };
-        Some(Self {
-            pairs: ratios.len(),
-            mean: mean.exp(),
-            interval_low: interval.map(|it| it.0),
-            interval_high: interval.map(|it| it.1),
-            median,
-            min,
-            max,
-            verdict,
-        })
+        Self { estimate, verdict }
     }
-}
-
-/// 97.5 % quantiles of Student's t from one degree of freedom on, as in the NIST/SEMATECH handbook
-/// of statistical methods, 1.3.6.7.2.
-const T_QUANTILES: [f64; 10] = [
-    12.706_205, 4.302_653, 3.182_446, 2.776_445, 2.570_582, 2.446_912, 2.364_624, 2.306_004,
-    2.262_157, 2.228_139,
-];
-
-/// The same quantile of the normal distribution.
-const NORMAL_QUANTILE: f64 = 1.959_964;
-
-/// The 97.5 % quantile of Student's t: beyond the table the expansion of Abramowitz and Stegun,
-/// 26.7.5, whose error there is below a millionth.
-fn t_quantile(degrees_of_freedom: usize) -> f64 {
-    assert!(degrees_of_freedom > 0);
-    if let Some(quantile) = T_QUANTILES.get(degrees_of_freedom - 1) {
-        return *quantile;
-    }
-    let (x, v) = (NORMAL_QUANTILE, degrees_of_freedom as f64);
-    let g1 = (x.powi(3) + x) / 4.0;
-    let g2 = (5.0 * x.powi(5) + 16.0 * x.powi(3) + 3.0 * x) / 96.0;
-    let g3 = (3.0 * x.powi(7) + 19.0 * x.powi(5) + 17.0 * x.powi(3) - 15.0 * x) / 384.0;
-    let g4 = 79.0 * x.powi(9) + 776.0 * x.powi(7) + 1482.0 * x.powi(5) - 1920.0 * x.powi(3);
-    let g4 = (g4 - 945.0 * x) / 92_160.0;
-    x + g1 / v + g2 / v.powi(2) + g3 / v.powi(3) + g4 / v.powi(4)
 }
 
 #[cfg(test)]
@@ -148,31 +170,6 @@ mod tests {
     use fastrand::Rng;
 
     use super::*;
-
-    #[test]
-    fn quantiles_are_those_of_the_tables() {
-        for (degrees_of_freedom, expected) in [
-            (1, 12.706_205),
-            (4, 2.776_445),
-            (10, 2.228_139),
-            (11, 2.200_985),
-            (15, 2.131_450),
-            (20, 2.085_963),
-            (30, 2.042_272),
-            (60, 2.000_298),
-            (120, 1.979_930),
-            (1000, 1.962_339),
-        ] {
-            let quantile = t_quantile(degrees_of_freedom);
-            assert!((quantile - expected).abs() < 2e-5, "{degrees_of_freedom}: {quantile}");
-        }
-    }
-
-    #[test]
-    fn expansion_meets_the_table() {
-        let steps = (8..13).map(|it| t_quantile(it) - t_quantile(it + 1)).collect::<Vec<_>>();
-        assert!(steps.is_sorted_by(|a, b| a > b), "{steps:?}");
-    }
 
     #[test]
     fn even_number_of_figures_has_its_median_between() {
@@ -183,30 +180,34 @@ mod tests {
 
     #[test]
     fn interval_is_that_of_a_worked_example() {
-        // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, deviation 0.1, error 0.1 / sqrt 3, t 4.302653.
-        let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0))).unwrap();
-        let reach = 4.302_653 * 0.1 / 3.0_f64.sqrt();
-        assert!((ratio.mean.ln() - 0.2).abs() < 1e-9);
-        assert!((ratio.interval_low.unwrap().ln() - (0.2 - reach)).abs() < 1e-9);
-        assert!((ratio.interval_high.unwrap().ln() - (0.2 + reach)).abs() < 1e-9);
-        assert_eq!(ratio.verdict, Verdict::NoDifference);
-        assert_eq!(ratio.pairs, 3);
+        // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, deviation 0.1, error 0.1 / sqrt 3. The quantiles 0.975 and 0.995 are
+        // from the NIST/SEMATECH handbook of statistical methods, 1.3.6.7.2.
+        for (family, quantile) in [(1, 4.303), (5, 9.925)] {
+            let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family).unwrap();
+            let ((low, high), reach) =
+                (ratio.estimate.interval().unwrap(), quantile * 0.1 / 3.0_f64.sqrt());
+            assert!((ratio.estimate.mean.ln() - 0.2).abs() < 1e-9);
+            assert!(
+                (low.ln() - (0.2 - reach)).abs() < 1e-4 && (high.ln() - (0.2 + reach)).abs() < 1e-4
+            );
+            assert_eq!((ratio.verdict, ratio.estimate.count), (Verdict::NoDifference, 3));
+        }
     }
 
     #[test]
     fn single_pair_gives_no_verdict() {
-        let ratio = Ratio::of([(3.0, 2.0)]).unwrap();
-        assert_eq!((ratio.mean, ratio.verdict), (1.5, Verdict::Undecidable));
-        assert_eq!((ratio.interval_low, ratio.interval_high), (None, None));
-        assert_eq!(Ratio::of([]), None);
-        for pair in [(0.0, 1.0), (1.0, 0.0), (-1.0, 1.0), (f64::NAN, 1.0), (f64::INFINITY, 1.0)] {
-            assert_eq!(Ratio::of([(1.0, 1.0), pair]), None);
+        let ratio = Ratio::of([(3.0, 2.0)], 1).unwrap();
+        assert_eq!((ratio.estimate.interval(), ratio.verdict), (None, Verdict::Undecidable));
+        assert_eq!(Ratio::unpaired(&[3.0], &[1.0, 1.1], 1).unwrap().verdict, Verdict::Undecidable);
+        assert_eq!(Ratio::of([], 1), None);
+        for pair in [(0.0, 1.0), (1.0, 0.0), (-1.0, -1.0), (f64::NAN, 1.0), (f64::INFINITY, 1.0)] {
+            assert_eq!(Ratio::of([(1.0, 1.0), pair], 1), None);
         }
     }
 
     #[test]
     fn noiseless_figures_differ_only_when_unequal() {
-        let verdict = |a| Ratio::of([(a, 2.0); 5]).unwrap().verdict;
+        let verdict = |a| Ratio::of([(a, 2.0); 5], 1).unwrap().verdict;
         assert_eq!(verdict(2.0), Verdict::NoDifference);
         assert_eq!(verdict(2.1), Verdict::Higher);
         assert_eq!(verdict(1.9), Verdict::Lower);
@@ -225,7 +226,7 @@ mod tests {
         let mut verdict = || {
             let pairs: Vec<_> =
                 (0..pair_count).map(|_| (noisy(&mut rng, a), noisy(&mut rng, b))).collect();
-            Ratio::of(pairs).unwrap().verdict
+            Ratio::of(pairs, 1).unwrap().verdict
         };
         (0..4000).map(|_| verdict()).collect()
     }
@@ -240,6 +241,16 @@ mod tests {
             let missed = 1.0 - share(&verdicts(pair_count, 500.0, 500.0), Verdict::NoDifference);
             assert!((0.04..0.06).contains(&missed), "{pair_count} pairs: {missed}");
         }
+    }
+
+    #[test]
+    fn unpaired_runs_keep_the_false_positive_rate() {
+        let mut rng = Rng::with_seed(7);
+        let mut runs = |count| (0..count).map(|_| noisy(&mut rng, 500.0)).collect::<Vec<_>>();
+        let verdicts: Vec<_> =
+            (0..4000).map(|_| Ratio::unpaired(&runs(5), &runs(8), 1).unwrap().verdict).collect();
+        let missed = 1.0 - share(&verdicts, Verdict::NoDifference);
+        assert!((0.035..0.06).contains(&missed), "{missed}");
     }
 
     #[test]

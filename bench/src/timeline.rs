@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::record::Answer;
+use crate::record::{Answer, Counts};
 
 /// The width of the narrowest points.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
@@ -67,6 +67,16 @@ impl Bucket {
             max_us: at(1.0),
         }
     }
+}
+
+/// A [`Bucket`] on its way to another machine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SentBucket {
+    start: Duration,
+    width: Duration,
+    nanoseconds: Counts,
+    completed: u64,
+    errors: u64,
 }
 
 /// The results of one interval of a measurement.
@@ -164,6 +174,38 @@ impl Timeline {
     pub fn counts(&self) -> (u64, u64) {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         buckets.all.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
+    }
+
+    /// All results, for [`Timeline::import`] on another machine.
+    pub(crate) fn export(&self) -> Vec<SentBucket> {
+        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let sent = |(bucket, index): (&Bucket, u32)| {
+            let recorded = bucket.nanoseconds.iter_recorded();
+            SentBucket {
+                start: buckets.width * index,
+                width: buckets.width,
+                nanoseconds: recorded
+                    .map(|it| (it.value_iterated_to(), it.count_at_value()))
+                    .collect(),
+                completed: bucket.completed,
+                errors: bucket.errors,
+            }
+        };
+        buckets.all.iter().zip(0..).map(sent).collect()
+    }
+
+    /// Adds the results of a time line that began at the same moment.
+    pub(crate) fn import(&self, sent: &[SentBucket]) {
+        for SentBucket { start, width, nanoseconds, completed, errors } in sent {
+            let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+            while buckets.width < *width && buckets.width < Duration::from_nanos(NANOSECONDS_MAX) {
+                buckets.widen();
+            }
+            drop(buckets);
+            let mut bucket = Bucket { completed: *completed, errors: *errors, ..Bucket::new() };
+            nanoseconds.iter().for_each(|it| bucket.nanoseconds.saturating_record_n(it.0, it.1));
+            self.add(*start, &bucket);
+        }
     }
 
     fn add(&self, at: Duration, bucket: &Bucket) {

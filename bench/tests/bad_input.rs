@@ -28,7 +28,18 @@ fn options_that_make_no_sense_are_one_line() {
         ("run http://127.0.0.1:1", "expected resp://HOST:PORT"),
         ("run in-core --duration 1", "invalid value '1' for '--duration"),
         ("run in-core --mix get=1,fly=1", "unknown operation \"fly\""),
-        ("run in-core --mix get=0.4", "shares add up to 0.4, not to 1 or 100"),
+        ("run in-core --mix get=0", "not all are 0"),
+        ("run in-core --fail-if p99>5", "give a time"),
+        ("run in-core --replay /nowhere", "--replay /nowhere: No such file"),
+        ("run in-core --like 127.0.0.1:1", "--like: cannot connect"),
+        ("run in-core --agent a:1", "in-core has no --agent"),
+        ("capacity redis://127.0.0.1:1", "give a bound, as in --p99 2ms"),
+        ("capacity redis://127.0.0.1:1 --p99 2ms", "cannot connect"),
+        ("capacity redis://127.0.0.1:1 --p99 2ms --rate 5", "leave out --rate"),
+        ("capacity redis://127.0.0.1:1 --bound p101=1s", "expected a percentile and a time"),
+        ("tune --p99 2ms --loss 2s", "invalid value '2s' for '--loss"),
+        ("compare old.json in-core", "a report is compared with another one"),
+        ("compare /nowhere.json /nowhere.json", "/nowhere.json: No such file"),
         ("run in-core --mix scan=1", "in-core cannot be asked this: a shard has no scan"),
         ("run embedded --mix append=1", "embedded cannot be asked this: its API has no append"),
         ("run in-core --keys 1000 --key-size 6", "--key-size 6 has digits for 100 keys"),
@@ -67,7 +78,7 @@ fn excess_errors_fail_the_run_with_figures() {
     // Long enough for some requests, however busy the machine is.
     let line = format!("{SMALL} --reads 0.5 --json -").replace("50ms", "1s");
     let failed = bench("errors", &arguments, &line);
-    failed.fails_with("of the requests failed, --errors-max is 1.0000 %");
+    failed.fails_with("of the requests failed, --errors-max is 1 %");
     let figures = &failed.json()["figures"];
     assert!(figures["errors"]["error_replies"].as_u64().unwrap() > 0);
     assert!(figures["rate"].as_f64().unwrap() > 0.0);

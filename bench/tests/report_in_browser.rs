@@ -14,9 +14,9 @@ use gridkv_bench::cluster::{Done, effects};
 use gridkv_bench::options::{Cli, Command};
 use gridkv_bench::record::{Answer, Recorder, Sample};
 use gridkv_bench::report::html::{
-    Axis, Mark, Note, NoteKind, Page, Plot, Scale, Section, Series, SeriesStyle, Table, render,
+    Axis, Mark, Page, Plot, Scale, Section, Series, SeriesStyle, Table, render,
 };
-use gridkv_bench::report::{ClusterReport, Figures, Report as _, Setting};
+use gridkv_bench::report::{ClusterReport, Code, Figures, Report as _, Setting};
 use gridkv_bench::target::{Measurement, Preparation};
 use gridkv_bench::timeline::Timeline;
 use gridkv_bench::workload::Operation;
@@ -54,6 +54,10 @@ fn browser() -> Option<PathBuf> {
 
 /// Loads a page and runs its script; `None` if there is no browser.
 fn seen(html: &str) -> Option<Seen> {
+    seen_at(html, 1200)
+}
+
+fn seen_at(html: &str, width: u32) -> Option<Seen> {
     let browser = browser()?;
     let directory = tempfile::tempdir().expect("a directory for the page");
     let page = directory.path().join("page.html");
@@ -62,7 +66,12 @@ fn seen(html: &str) -> Option<Seen> {
     let mut child = process::Command::new(browser)
         .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
         .args(["--no-first-run", "--disable-background-networking", "--disable-component-update"])
-        .args(["--enable-logging=stderr", "--v=0", "--window-size=1200,1600", "--dump-dom"])
+        .args([
+            "--enable-logging=stderr",
+            "--v=0",
+            &format!("--window-size={width},1600"),
+            "--dump-dom",
+        ])
         .arg(format!("--user-data-dir={}", directory.path().join("profile").display()))
         .arg(format!("file://{}", page.display()))
         .stdin(Stdio::null())
@@ -100,7 +109,8 @@ fn faults(seen: &Seen, plot_count: usize) -> Vec<String> {
     if !seen.dom.contains("<html lang=\"en\" data-ready=\"\">") {
         faults.push("the script did not run to its end".to_owned());
     }
-    let drawn = seen.dom.matches(" role=\"img\"").count();
+    // Each is drawn for wide pages and for narrow ones.
+    let drawn = seen.dom.matches(" role=\"img\"").count() / 2;
     if drawn != plot_count {
         faults.push(format!("{drawn} plots of {plot_count}"));
     }
@@ -224,7 +234,6 @@ fn tables() -> [Table; 2] {
 
 /// A page with every kind of section and value.
 fn everything() -> Page {
-    let note = |kind, text: &str| Note { kind, text: text.to_owned() };
     let fact = |name: &str, text: &str| (name.to_owned(), text.to_owned());
     let [full, empty] = tables();
     let nothing = Plot { series: Vec::new(), title: "A plot of nothing".to_owned(), ..rates() };
@@ -232,16 +241,16 @@ fn everything() -> Page {
     Page {
         title: "GridKV under load".to_owned(),
         command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate 500000 --connections 64 --pipeline 8 --html report.html".to_owned(),
-        date: "2026-01-02T03:04:05Z".to_owned(),
+        answer: vec!["GridKV answered 500,000 requests a second.".to_owned(), HOSTILE.to_owned()],
         facts: vec![
             fact("machine", "a CPU of some make, 16 CPUs, Linux 6.1, load average 0.12"),
             fact("workload", "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of 64 to 1024 B; seed 42"),
             fact("first error", HOSTILE),
         ],
         notes: vec![
-            note(NoteKind::Information, "One request in 16 was timed."),
-            note(NoteKind::Warning, "Load threads were busy for 97 % of the time: they may be what was measured."),
-            note(NoteKind::Failure, HOSTILE),
+            Code::Sampled.note("One request in 16 was timed."),
+            Code::GeneratorLimit.note("Load threads were busy for 97 % of the time: they may be what was measured."),
+            Code::TooManyErrors.note(HOSTILE),
         ],
         sections: vec![
             heading("Over time"),
@@ -362,6 +371,15 @@ fn no_label_of_a_plot_covers_another() {
     assert_eq!(title, Some("0 covered: "));
 }
 
+#[test]
+fn page_fits_into_500_pixels() {
+    let script = "
+        const cut = [document.documentElement, ...document.querySelectorAll('.scroll')];
+        document.title = innerWidth + ' ' + cut.filter((it) => it.scrollWidth > it.clientWidth).length;";
+    let Some(seen) = seen_at(&with_script(&render(&everything()), script), 500) else { return };
+    assert!(seen.dom.contains("<title>500 0</title>"), "{:?}", seen.dom.split("title>").nth(1));
+}
+
 /// A server of this program, which is stopped when this is dropped.
 struct Responder {
     child: Child,
@@ -445,16 +463,24 @@ fn page_of_a_comparison_loads() {
         "Latency by percentile, all runs of a side together",
         "Rate of each pair",
         "p99 of each pair",
-        "A divided by B within each pair",
         "Answered requests over time, of the run of the median rate",
     ];
-    assert_page(&html, &plots, &["A: in-core", "B: resp://127.0.0.1:", "A / B req/s"]);
+    assert_page(&html, &plots, &["in-core divided by resp://127.0.0.1:"]);
 }
 
 #[test]
 fn page_of_a_sweep_loads() {
     let responder = Responder::start();
-    let sweep = ["sweep", &responder.address, "--duration", "50ms", "--knob", "pipeline=1,16"];
+    let sweep = [
+        "sweep",
+        &responder.address,
+        "--duration",
+        "50ms",
+        "--rounds",
+        "2",
+        "--knob",
+        "pipeline=1,16",
+    ];
     let plots = ["Rate by pipeline", "Latency by pipeline", "CPU time of the server by pipeline"];
     let throughput = "p99 over the achieved rate";
     let html = page_of(&sweep);
@@ -472,10 +498,10 @@ fn page_of_a_search_for_a_knee_loads() {
     let responder = Responder::start();
     let knee = ["--knee", "1s", "--knee-start", "500", "--knee-precision", "1"];
     // With one connection, few points are needed before it or the generator limits the rate.
-    let sweep = ["sweep", &responder.address, "--duration", "50ms", "--connections", "1"];
+    let sweep =
+        ["sweep", &responder.address, "--duration", "50ms", "--connections", "1", "--rounds", "2"];
     let html = page_of(&[&sweep[..], &knee].concat());
-    let plots = ["p99.9 at offered rates", "Achieved at offered rates"];
-    assert_page(&html, &plots, &["bound", "knee"]);
+    assert_page(&html, &["p99.9 over the rate"], &["bound", " holds "]);
 }
 
 /// A cluster whose second node was away for half a second.

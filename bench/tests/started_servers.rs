@@ -56,13 +56,51 @@ fn time_of_all_processes_of_a_side_counts() {
 fn both_sides_of_comparison_are_started_and_stopped() {
     let server = command("sides", "");
     let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
-    let run = bench("sides", &arguments, &format!("{SMALL} --json -"));
+    let run = bench(
+        "sides",
+        &arguments,
+        &format!("{SMALL} --json -").replace("--duration 50ms", "-n 50"),
+    );
     run.succeeds();
     let report = run.json();
     let comparison = &report["comparison"];
-    assert_eq!(comparison["a"].as_array().unwrap().len(), 5);
-    assert_eq!(comparison["ratios"]["rate"]["pairs"], 5);
-    assert_ne!(report["targets"][0], report["targets"][1]);
+    assert_eq!(comparison["a"]["runs"].as_array().unwrap().len(), 5);
+    assert_eq!(comparison["ratios"]["rate"]["count"], 5);
+    assert_ne!(comparison["a"]["target"], comparison["b"]["target"]);
+    let name = comparison["b"]["name"].as_str().unwrap();
+    assert!(name.starts_with("started_servers") && name.ends_with(" #2"), "{name}");
+}
+
+/// Whether a process was stopped by a signal.
+fn stands_still(id: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|it| it.contains(") T "))
+}
+
+#[test]
+fn side_stands_still_while_the_other_is_measured() {
+    let arguments =
+        ["compare", "--a-cmd", &command("still-a", ""), "--b-cmd", &command("still-b", "")];
+    let run = started("still-a", &arguments, &format!("{SMALL} --pairs 10000"), |program| {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let is_seen = |mark| running(mark).into_iter().any(stands_still);
+        let are_seen = ["still-a", "still-b"].map(|mark| {
+            std::iter::repeat_with(|| is_seen(mark)).find(|it| *it || Instant::now() > deadline)
+        });
+        kill_process(program, Signal::TERM).unwrap();
+        assert_eq!(are_seen, [Some(true); 2]);
+    });
+    run.fails_with("interrupted by a signal");
+    assert_eq!(running("still-b"), Vec::<u32>::new());
+}
+
+#[test]
+fn password_of_a_command_is_in_no_output() {
+    for manner in ["", "exit"] {
+        let server = command("secret", manner).replacen("env", "env A_PASSWORD=s3cret", 1);
+        let run = bench("secret", &["run", "--cmd", &server], &format!("{SMALL} --json -"));
+        let output = run.stdout() + &run.stderr();
+        assert!(output.contains("A_PASSWORD=***") && !output.contains("s3cret"), "{output}");
+    }
 }
 
 #[test]
@@ -110,7 +148,7 @@ fn server_that_dies_under_way_leaves_partial_comparison() {
     run.fails_with("ended (exit status: 4); it said: ");
     run.fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
-    assert!(run.stdout().contains("\nA / B req/s "), "{}", run.stdout());
+    assert!(run.stdout().contains("\n  rate "), "{}", run.stdout());
 }
 
 #[test]

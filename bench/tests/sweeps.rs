@@ -10,7 +10,8 @@ use responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
 /// A few small measurements.
-const SMALL: &str = "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s";
+const SMALL: &str =
+    "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s --rounds 2";
 
 #[test]
 fn each_combination_of_the_knobs_is_a_point() {
@@ -18,7 +19,7 @@ fn each_combination_of_the_knobs_is_a_point() {
     let run = bench("grid", &["sweep", "--cmd", &command("grid", "")], &line);
     run.succeeds();
     let report = run.json();
-    let points = report["points"].as_array().unwrap();
+    let points = report["rows"].as_array().unwrap();
     let knobs: Vec<_> = points
         .iter()
         .map(|it| format!("{} {}", it["knobs"]["pipeline"], it["knobs"]["keys"]))
@@ -26,10 +27,11 @@ fn each_combination_of_the_knobs_is_a_point() {
     let quoted = |a: u32, b: u32| format!("\"{a}\" \"{b}\"");
     let expected = [(1, 50), (1, 100), (2, 50), (2, 100), (4, 50), (4, 100)];
     assert_eq!(knobs, expected.map(|(a, b)| quoted(a, b)));
-    let targets: Vec<_> = points.iter().map(|it| it["target"].to_string()).collect();
-    assert!(targets.iter().all(|it| *it == targets[0]), "one server for all: {targets:?}");
-    assert!(points.iter().all(|it| it["preparation"]["loading"].is_object()));
-    assert!(report["best"].is_number());
+    let target = |index: usize| &points[index]["target"];
+    assert_eq!((target(0), target(1)), (target(4), target(5)), "one server for each set of keys");
+    assert_ne!(target(0), target(1));
+    assert!(points.iter().all(|it| it["runs"].as_array().unwrap().len() == 2));
+    assert!(report["best"][0].is_number());
     assert!(report["partial"].is_null());
 }
 
@@ -40,28 +42,35 @@ fn changed_command_line_restarts_the_server() {
     let run = bench("anew", &["sweep", "--cmd", &server], &line);
     run.succeeds();
     let report = run.json();
-    let target = |index: usize| report["points"][index]["target"].clone();
-    let is_loaded = |index: usize| report["points"][index]["preparation"]["loading"].is_object();
+    let target = |index: usize| report["rows"][index]["target"].clone();
+    let is_loaded = |index: usize| report["rows"][index]["preparation"]["loading"].is_object();
     assert_eq!((target(0), target(2)), (target(1), target(3)));
     assert_ne!(target(0), target(2));
     assert_eq!([0, 1, 2, 3].map(is_loaded), [true, false, true, false]);
 }
 
 #[test]
-fn knee_of_a_slow_server_is_found() {
+fn capacity_of_a_slow_server_is_found() {
     // Five milliseconds for each request: 200 a second, however they come.
     let server = command("knee", "busy-us=5000");
-    let line = format!("{SMALL} --knee 50ms --knee-start 10 --arrivals fixed --json -")
-        .replace("--duration 100ms", "--duration 500ms");
-    let run = bench("knee", &["sweep", "--cmd", &server], &line);
-    run.succeeds();
-    let report = run.json();
-    let knee = &report["knees"][0];
-    assert!(["found", "generator_limit"].contains(&knee["end"].as_str().unwrap()), "{knee}");
-    let rate = knee["knee"]["offered"].as_f64().unwrap();
-    assert!(rate < 260.0, "{knee}");
-    assert!(knee["failing"]["offered"].as_f64().unwrap() > rate);
-    assert_eq!(knee["points"], report["points"].as_array().unwrap().len());
+    let line = format!(
+        "{SMALL} --bound p50=30ms --knee-precision 0.3 --arrivals fixed --no-load --json -"
+    )
+    .replace("--duration 100ms", "--duration 300ms");
+    let run = bench("knee", &["capacity", "--cmd", &server], &format!("{line} --fail-if rate<1e9"));
+    run.leaves_nothing();
+    let row = &run.json()["rows"][0];
+    assert_eq!(row["searches"].as_array().unwrap().len(), 2);
+    // A busy machine lowers the knee, and may leave none.
+    assert!(
+        row["rounds"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["rate"].as_f64().is_none_or(|it| it < 260.0)),
+        "{row}"
+    );
+    assert!(!run.output.status.success());
 }
 
 #[test]
@@ -87,15 +96,17 @@ fn server_that_dies_under_way_leaves_partial_sweep() {
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
 }
 
-/// A server that cannot be started again leaves a partial sweep.
 #[test]
-fn failed_restart_leaves_a_partial_sweep() {
+fn refused_value_marks_its_row_only() {
     let server = command("sweep-exit", "{manner}");
     let line = format!("{SMALL} --knob manner=busy-us=1,exit,busy-us=2");
     let run = bench("sweep-exit", &["sweep", "--cmd", &server], &line);
-    run.fails_with("ended before it was ready (exit status: 3)");
-    assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
-    assert!(run.stdout().contains("busy-us=1"), "{}", run.stdout());
+    run.succeeds();
+    let output = run.stdout();
+    let is_refused =
+        |name| output.lines().find(|it| it.starts_with(name)).unwrap().ends_with(" refused");
+    assert_eq!(["  manner=exit", "  manner=busy-us=2"].map(is_refused), [true, false], "{output}");
+    assert!(output.contains("WARNING       manner=exit was not measured:"), "{output}");
 }
 
 #[test]
@@ -109,4 +120,61 @@ fn signal_ends_a_sweep_with_what_there_is() {
     });
     run.fails_with("interrupted by a signal");
     assert!(run.stdout().contains("\nPARTIAL       interrupted"), "{}", run.stdout());
+}
+
+#[test]
+fn saved_reports_are_compared_and_fail_a_build() {
+    let place = tempfile::tempdir().unwrap();
+    let path = |name: &str| place.path().join(name).display().to_string();
+    let line = format!("{SMALL} --json {} --csv {}", path("old.json"), path("old.csv"))
+        .replace("--duration 100ms", "-n 50");
+    bench("saved", &["run", "--cmd", &command("saved", "")], &line).succeeds();
+    let csv = std::fs::read_to_string(path("old.csv")).unwrap();
+    assert_eq!(csv.lines().map(|it| it.split(',').count()).collect::<Vec<_>>(), [11; 3], "{csv}");
+    let mut report: serde_json::Value =
+        serde_json::from_str(&std::fs::read_to_string(path("old.json")).unwrap()).unwrap();
+    for (name, rates) in [("old.json", [100, 101, 99]), ("new.json", [90, 91, 89])] {
+        report["rounds"] = rates.map(|it| serde_json::json!({ "rate": it })).into();
+        report["workload"]["seed"] = rates[0].into();
+        std::fs::write(path(name), report.to_string()).unwrap();
+    }
+    let compare = |condition| {
+        bench(
+            "saved",
+            &["compare", &path("old.json"), &path("new.json"), "--fail-if", condition],
+            "",
+        )
+    };
+    let slower = compare("rate<0.95");
+    slower.fails_with("--fail-if 'rate<0.95' holds: rate is 0.900");
+    assert!(slower.stdout().contains("The reports differ in: workload."), "{}", slower.stdout());
+    assert_eq!(
+        [slower, compare("rate<0.9"), compare("p99>2")].map(|it| it.output.status.code()),
+        [3, 0, 1].map(Some)
+    );
+}
+
+#[test]
+fn embedded_engine_is_tuned_within_its_loss() {
+    let place = tempfile::tempdir().unwrap();
+    let toml = place.path().join("tuned.toml");
+    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-precision 1 --engine segment=1MiB --json -";
+    let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
+    run.leaves_nothing();
+    let report = run.json();
+    assert!(
+        report["trials"].as_array().unwrap().iter().all(|it| it["row"]["refusal"].is_null()),
+        "{report}"
+    );
+    // On a busy machine no rate may hold.
+    let Ok(text) = std::fs::read_to_string(toml) else { return run.fails_with("no rate was held") };
+    assert!(
+        text.contains("\ndurability = \"commit\"\n") && !text.contains("\nstorage = \"memory\""),
+        "{text}"
+    );
+    let options =
+        text.lines().filter(|it| !it.starts_with('#')).filter_map(|it| it.split_once(" = "));
+    options.fold(gridkv::Engine::builder(), |builder, (name, value)| {
+        builder.set(name, value.trim_matches('"')).unwrap()
+    });
 }

@@ -95,7 +95,7 @@ impl Nodes {
     ///
     /// When they do not serve in time.
     pub fn start(options: &ClusterOptions) -> Result<Self, Error> {
-        let program = program(options)?;
+        let program = program(options.gridkv.as_deref())?;
         let parent = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
         let directory = tempfile::Builder::new()
             .prefix("gridkv-bench-cluster-")
@@ -267,9 +267,9 @@ fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     Err(format!("{} is {standing} and sees {alive} of {count} members alive", node.address))
 }
 
-fn program(options: &ClusterOptions) -> Result<PathBuf, Error> {
-    if let Some(program) = &options.gridkv {
-        return Ok(program.clone());
+pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, Error> {
+    if let Some(program) = given {
+        return Ok(program.to_owned());
     }
     let own = std::env::current_exe().map_err(Error::Prepare)?;
     let beside = own.with_file_name("gridkv");

@@ -1,13 +1,13 @@
 //! How a target is loaded.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Parser, ValueEnum};
 
-use super::{TargetName, WorkloadOptions, positive, share};
+use super::{TargetName, WorkloadOptions, cpu_list, one_line, positive, share};
 use crate::pace::{Arrivals, Pace};
-use crate::proc::parse_cpu_list;
 
 /// How to load a target.
 #[derive(Clone, Debug, Args)]
@@ -67,6 +67,10 @@ pub struct MeasureOptions {
     /// Open this many idle connections first, and report the server's memory for each.
     #[arg(long, value_name = "COUNT")]
     pub idle_connections: Option<usize>,
+    /// Let the `gridkv-bench agent` at this address send the load in place of this program. May be repeated: connections
+    /// and rate are divided among the agents, and each has --threads.
+    #[arg(long = "agent", value_name = "HOST:PORT", conflicts_with = "client_cpus")]
+    pub agents: Vec<String>,
     /// How to load an engine in this process.
     #[command(flatten)]
     pub engine: EngineOptions,
@@ -81,7 +85,8 @@ pub struct EngineOptions {
     /// in-core, embedded: the CPUs of the engine's cores, as in `0` or `0,2-3`.
     #[arg(long, value_name = "LIST", value_parser = cpu_list)]
     pub cpus: Option<CpuList>,
-    /// in-core, embedded: an option of the engine, as in `idle=poll`. May be repeated.
+    /// in-core, embedded: an option of the engine, as in `idle=poll` or `data={dir}` for a new
+    /// directory. May be repeated.
     #[arg(long = "engine", value_name = "NAME=VALUE", value_parser = engine_option)]
     pub settings: Vec<EngineSetting>,
     /// in-core: requests made together; more than one are read by `get_many`.
@@ -94,6 +99,9 @@ pub struct EngineOptions {
     /// way at once.
     #[arg(long, value_enum, default_value_t = CallStyle::Blocking)]
     pub calls: CallStyle,
+    /// Where `{dir}` is made: see --dir.
+    #[arg(skip)]
+    pub directory: Option<PathBuf>,
 }
 
 /// How threads call an embedded engine.
@@ -136,10 +144,61 @@ impl MeasureOptions {
                 "makes one blocking call at a time: --pipeline needs --calls async or batch"
             }
             _ if self.idle_connections.is_some() && !is_resp => "has no --idle-connections",
+            _ if !self.agents.is_empty() && !is_resp => "has no --agent",
             _ if self.engine.growth && is_resp => "has no --growth",
             _ => return Ok(()),
         };
         Err(format!("{target} {wrong}"))
+    }
+
+    /// Whether the knee of `target` can be searched like this.
+    ///
+    /// # Errors
+    ///
+    /// A sentence, if it cannot.
+    pub fn check_search(&self, target: &TargetName) -> Result<(), String> {
+        if *target == TargetName::InCore {
+            return Err(format!("{target} has no open loop, and so no knee"));
+        }
+        if self.rate.is_some() || self.requests.is_some() {
+            return Err(
+                "the rate is searched, in runs of a --duration: leave out --rate and --requests"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// A command line with which an agent sends the same load.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let time = |it: Duration| format!("{}ns", it.as_nanos());
+        let options = [
+            ("connections", Some(self.connections.to_string())),
+            ("pipeline", Some(self.pipeline.to_string())),
+            ("threads", Some(self.threads.to_string())),
+            ("rate", self.rate.map(|it| it.to_string())),
+            ("arrivals", self.arrivals.to_possible_value().map(|it| it.get_name().to_owned())),
+            ("warmup", Some(time(self.warmup))),
+            ("duration", self.requests.is_none().then(|| time(self.duration))),
+            ("requests", self.requests.map(|it| it.to_string())),
+            ("reply-timeout", Some(time(self.reply_timeout))),
+            ("request-timeout", self.request_timeout.map(time)),
+            ("reconnect-for", Some(time(self.reconnect_for.min(Duration::from_secs(1 << 24))))),
+        ];
+        let given =
+            options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
+        given.chain(self.workload.arguments()).collect()
+    }
+
+    /// Reads these options alone, as the command line does.
+    pub(crate) fn from_arguments(arguments: &[String]) -> Result<Self, String> {
+        #[derive(Parser)]
+        #[command(no_binary_name = true)]
+        struct Alone {
+            #[command(flatten)]
+            measure: MeasureOptions,
+        }
+        Alone::try_parse_from(arguments).map(|it| it.measure).map_err(|error| one_line(&error))
     }
 
     fn calls_one_by_one(&self) -> bool {
@@ -151,16 +210,12 @@ impl MeasureOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuList(pub BTreeSet<usize>);
 
-fn cpu_list(text: &str) -> Result<CpuList, String> {
-    parse_cpu_list(text).map(CpuList).ok_or_else(|| "expected CPUs as in 1,3-4".to_owned())
-}
-
 fn engine_option(text: &str) -> Result<EngineSetting, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok(EngineSetting { name: name.to_owned(), value: value.to_owned() })
 }
 
-fn rate(text: &str) -> Result<f64, String> {
+pub(super) fn rate(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
         _ => Err("expected requests a second, from 0.001 to 1e9".to_owned()),

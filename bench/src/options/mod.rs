@@ -1,29 +1,37 @@
 //! The command line.
 
+mod capacity;
 mod cluster;
 mod measure;
 mod output;
 mod respond;
+mod search;
 mod server;
 mod sweep;
 mod target;
 mod transport;
 mod workload;
 
-use clap::{Args, Parser, Subcommand};
+use std::path::PathBuf;
 
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, Parser, Subcommand};
+
+pub use capacity::{CapacityOptions, TuneOptions, Tuned};
 pub use cluster::{ClusterOptions, Words};
 pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions};
 pub use output::OutputOptions;
-pub use respond::RespondOptions;
+pub use respond::{AgentOptions, RespondOptions};
+pub use search::{KneeOption, SearchOptions};
 pub use server::ServerOptions;
 pub use sweep::SweepOptions;
-pub use target::{TargetName, without_password};
+pub use target::{TargetName, join, without_password, without_passwords};
 pub use transport::{TransportOptions, TransportTarget};
 pub use workload::{DistributionName, TimeRange, WorkloadOptions};
 
 use crate::proc::parse_cpu_list;
 use crate::server::{CommandTemplate, TargetTemplate};
+use crate::target::Likeness;
 
 /// Loads key-value stores and reports what it measured.
 #[derive(Clone, Debug, Parser)]
@@ -37,19 +45,79 @@ pub struct Cli {
 /// What to do.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
+    /// Find how many requests a second a Redis, Valkey or GridKV holds in time, as a node or a cluster.
+    Capacity(CapacityOptions),
+    /// Find the options of GridKV for a workload on this machine, and write them with their evidence.
+    Tune(TuneOptions),
     /// Load one target and report rate, latencies, errors and the server's CPU time.
     Run(RunOptions),
-    /// Load two targets in turn (A B A B ...) and report the ratios, and whether they differ from 1.
+    /// Load two targets in turn (A B A B ...) and report the ratios, and whether they differ from 1; or compare two saved
+    /// reports.
     Compare(CompareOptions),
     /// Start a cluster on this machine, load it, do things to its nodes, and report what that did.
     Cluster(ClusterOptions),
     /// Serve RESP and do nothing, to find out what this program can do and what it sees.
     Respond(RespondOptions),
-    /// Load one target again and again with other values of one or two knobs, or search the highest
-    /// rate at which it still answers in time.
+    /// Load one target with other values of one or two knobs, in rounds, and name the best.
     Sweep(SweepOptions),
     /// Measure the transports between nodes, or show what a running node and its peers say to each other.
     Transport(TransportOptions),
+    /// Send load from this machine for a gridkv-bench on another one: see --agent.
+    Agent(AgentOptions),
+}
+
+impl Command {
+    /// How it loads its targets, and where its report goes; `None` if it has no such options.
+    pub fn options(&mut self) -> Option<(&mut MeasureOptions, &OutputOptions)> {
+        match self {
+            Self::Capacity(it) => Some((&mut it.measure, &it.output)),
+            Self::Tune(it) => Some((&mut it.measure, &it.output)),
+            Self::Run(it) => Some((&mut it.measure, &it.output)),
+            Self::Compare(it) => Some((&mut it.measure, &it.output)),
+            Self::Cluster(it) => Some((&mut it.measure, &it.output)),
+            Self::Sweep(it) => Some((&mut it.measure, &it.output)),
+            Self::Respond(_) | Self::Transport(_) | Self::Agent(_) => None,
+        }
+    }
+
+    /// Samples the server of `--like`, and reads the command line `words` again with the options that it lacks.
+    ///
+    /// # Errors
+    ///
+    /// A sentence, when that server cannot be sampled.
+    pub fn with_likeness(mut self, words: &[String]) -> Result<Self, String> {
+        let Some(like) = self.options().and_then(|it| it.0.workload.like.clone()) else {
+            return Ok(self);
+        };
+        let TargetName::Remote(url) = &like else {
+            return Err(format!("--like {like}: a server is needed"));
+        };
+        let likeness = Likeness::sample(url).map_err(|failure| format!("--like: {failure}"))?;
+        let matches =
+            Cli::command().try_get_matches_from(words).map_err(|error| one_line(&error))?;
+        let (_, matches) = matches.subcommand().expect("it was parsed before");
+        let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
+        let lacking = likeness
+            .arguments()
+            .into_iter()
+            .filter(|it| !it.0.iter().any(is_given))
+            .flat_map(|it| it.1);
+        let words = words.iter().cloned().chain(lacking);
+        let mut command = Cli::try_parse_from(words)
+            .map_err(|error| format!("--like: {}", one_line(&error)))?
+            .command;
+        let (measure, _) = command.options().expect("it had them before");
+        measure.workload.likeness = Some(format!("like {like}: {}", likeness.describe()));
+        Ok(command)
+    }
+}
+
+/// What is wrong with a command line, without the usage.
+#[must_use]
+pub fn one_line(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let what = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+    without_password(&what.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Options of `run`.
@@ -63,6 +131,9 @@ pub struct RunOptions {
     /// port and {dir} a new directory. May be repeated for servers of several processes.
     #[arg(long = "cmd", value_name = "TEMPLATE")]
     pub commands: Vec<CommandTemplate>,
+    /// How often to measure. More than once gives intervals, which a baseline for `compare` needs.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rounds: u32,
     /// How to start it.
     #[command(flatten)]
     pub server: ServerOptions,
@@ -78,12 +149,13 @@ pub struct RunOptions {
 #[derive(Clone, Debug, Args)]
 pub struct CompareOptions {
     /// The first target: ratios are of this one to the other. With --a-cmd it may have the
-    /// placeholders of the command, and `auto` is resp://127.0.0.1:{port}.
+    /// placeholders of the command, and `auto` is resp://127.0.0.1:{port}. Or OLD.json NEW.json, saved by `run` or
+    /// `capacity`: then ratios are of the new to the old.
     #[arg(default_value = "auto")]
-    pub a: TargetTemplate,
+    pub a: Compared,
     /// The second target, likewise.
     #[arg(default_value = "auto")]
-    pub b: TargetTemplate,
+    pub b: Compared,
     /// Start this server for A, and stop it in the end: a command line in which {port} is a free
     /// port and {dir} a new directory. May be repeated for servers of several processes.
     #[arg(long = "a-cmd", value_name = "TEMPLATE")]
@@ -94,7 +166,7 @@ pub struct CompareOptions {
     /// How to start them.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// What the first target is called in the report. Default: its address.
+    /// What the first target is called in the report. Default: what its server says.
     #[arg(long, value_name = "NAME")]
     pub a_name: Option<String>,
     /// What the second target is called.
@@ -103,12 +175,59 @@ pub struct CompareOptions {
     /// How often to run both, at least 5 times: fewer do not tell a difference from noise.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(5..))]
     pub pairs: u32,
+    /// Whether knees are compared; a bound says so, too.
+    #[command(flatten)]
+    pub knee: KneeOption,
+    /// What is in time.
+    #[command(flatten)]
+    pub search: SearchOptions,
     /// How to load them.
     #[command(flatten)]
     pub measure: MeasureOptions,
     /// Where the report goes.
     #[command(flatten)]
     pub output: OutputOptions,
+}
+
+impl CompareOptions {
+    /// Whether knees are compared.
+    #[must_use]
+    pub const fn has_knees(&self) -> bool {
+        self.knee.knee.is_some() || self.search.p99.is_some() || self.search.bound.is_some()
+    }
+}
+
+/// One side of `compare`.
+#[derive(Clone, Debug)]
+pub enum Compared {
+    /// A target.
+    Target(TargetTemplate),
+    /// A report that was saved as JSON.
+    File(PathBuf),
+}
+
+impl std::str::FromStr for Compared {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.ends_with(".json") {
+            Ok(Self::File(text.into()))
+        } else {
+            text.parse().map(Self::Target)
+        }
+    }
+}
+
+impl Compared {
+    pub(crate) fn target(&self) -> Result<TargetTemplate, String> {
+        match self {
+            Self::Target(target) => Ok(target.clone()),
+            Self::File(_) => {
+                Err("a report is compared with another one: save that by `run --rounds 5 --json`"
+                    .to_owned())
+            }
+        }
+    }
 }
 
 fn cpu_list(text: &str) -> Result<CpuList, String> {
@@ -177,6 +296,9 @@ mod tests {
             scan_rows: (5, 5),
             time_to_live: Some((Duration::from_secs(10), Duration::from_secs(60))),
             seed: 9,
+            run_number: 0,
+            trace: None,
+            origin: None,
         };
         assert_eq!(options.measure.workload.workload(), Ok(workload));
         let target = TargetName::Remote("resp://[::1]:7000".to_owned());
@@ -208,8 +330,28 @@ mod tests {
         assert!(error.contains("there are ycsb-a, ycsb-b"), "{error}");
         let mix = |line| parse(line).unwrap().measure.workload.workload().unwrap_err();
         assert!(mix("--mix get=0.5,fly=0.5").contains("there are get, set"));
-        assert_eq!(mix("--mix get=0.5"), "--mix: shares add up to 0.5, not to 1 or 100");
+        assert!(mix("--mix get=0").contains("not all are 0"));
         assert_eq!(mix("--command x=PING"), "--command x is not part of --mix");
+    }
+
+    #[test]
+    fn arguments_for_agents_give_the_same_load() {
+        for line in [
+            "--workload ycsb-e --keys 7 --key-size 9:1,20:3 --scan-rows 2-3 --ttl 1s-90s -n 5 --distinct --seed 3",
+            "--mix get=3,x=1 --command x=TTL_{key} --value-size lognormal:9:1:99 --distribution hotspot --hot-keys 0.1",
+            "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms --duration 7ms --request-timeout 1s",
+        ] {
+            let ours = parse(line).unwrap().measure;
+            assert_eq!(
+                format!("{:?}", MeasureOptions::from_arguments(&ours.arguments()).unwrap()),
+                format!("{ours:?}")
+            );
+        }
+    }
+
+    #[test]
+    fn all_commands_have_consistent_options() {
+        Cli::command().debug_assert();
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The responder.
+//! The responder and the agent, which serve until they are ended.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,4 +27,15 @@ impl RespondOptions {
     pub fn stall(&self) -> Option<Stall> {
         self.stall.map(|length| Stall { after: self.stall_after, length })
     }
+}
+
+/// Options of `agent`.
+#[derive(Clone, Debug, Args)]
+pub struct AgentOptions {
+    /// Where to take orders, from those who have the same GRIDKV_BENCH_TOKEN. They are not encrypted.
+    #[arg(long, default_value = "127.0.0.1:7391")]
+    pub listen: SocketAddr,
+    /// Serve this machine's figures to Prometheus at this address.
+    #[arg(long, value_name = "IP:PORT")]
+    pub prometheus: Option<SocketAddr>,
 }

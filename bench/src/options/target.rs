@@ -29,6 +29,12 @@ impl FromStr for TargetName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if text.split_once('?').is_some_and(|it| it.1.contains('@')) {
+            return Err("give a password with a `?` in GRIDKV_BENCH_PASSWORD".to_owned());
+        }
+        if let Some(url) = of_redis(text) {
+            return Ok(Self::Remote(url?));
+        }
         let rest = SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme));
         match rest {
             Some(rest) if rest.contains(':') || text.starts_with("unix://") => {
@@ -36,11 +42,35 @@ impl FromStr for TargetName {
             }
             None if text == "in-core" => Ok(Self::InCore),
             None if text == "embedded" => Ok(Self::Embedded),
-            _ => Err("expected resp://HOST:PORT, resps://HOST:PORT, unix://PATH, memcached://HOST:PORT, \
-                      in-core or embedded"
+            _ => Err("expected resp://HOST:PORT or redis://HOST, resps:// or rediss:// with TLS, HOST:PORT, \
+                      unix://PATH, memcached://HOST:PORT, in-core or embedded"
                 .to_owned()),
         }
     }
+}
+
+/// The forms of other clients in ours: `HOST:PORT`, and `redis://USER:PASSWORD@HOST/0` with or without its port.
+fn of_redis(text: &str) -> Option<Result<String, String>> {
+    let has_port = |it: &str| it.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
+    let (scheme, rest) = match text.split_once("://") {
+        Some(("redis" | "valkey", rest)) => ("resp", rest),
+        Some(("rediss" | "valkeys", rest)) => ("resps", rest),
+        None if !text.contains('@') && has_port(text.split('?').next()?) => ("resp", text),
+        _ => return None,
+    };
+    let (rest, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+    let (user, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
+    if !["", "0"].contains(&database) {
+        return Some(Err("only database 0 is loaded".to_owned()));
+    }
+    let with_port = |it: &str| if has_port(it) { it.to_owned() } else { format!("{it}:6379") };
+    let servers: Vec<String> = servers.split(',').map(with_port).collect();
+    let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
+    if user.contains('?') {
+        return Some(Err("give a password with a `?` in GRIDKV_BENCH_PASSWORD".to_owned()));
+    }
+    Some(Ok(format!("{scheme}://{user}{}{query}", servers.join(","))))
 }
 
 impl fmt::Display for TargetName {
@@ -61,7 +91,8 @@ pub fn without_password(text: &str) -> String {
     while let Some((before, after)) = rest.split_once("://") {
         shown.push_str(before);
         shown.push_str("://");
-        let end = after.find(|it: char| it.is_whitespace() || "?'\"".contains(it));
+        // A password may have any letter, so too much is hidden rather than too little.
+        let end = after.find("://");
         let (servers, tail) = after.split_at(end.unwrap_or(after.len()));
         match servers.rsplit_once('@') {
             Some((user, servers)) => {
@@ -76,9 +107,89 @@ pub fn without_password(text: &str) -> String {
     shown
 }
 
+/// The words of a command line with `***` for passwords: in URLs, behind options and variables that are named like one, and
+/// in words that are command lines themselves.
+#[must_use]
+pub fn without_passwords(words: &[String]) -> Vec<String> {
+    let is_secret = |name: &str| {
+        let name = name.to_lowercase();
+        name == "-a"
+            || ["pass", "password", "auth", "secret", "token"].iter().any(|it| name.ends_with(it))
+    };
+    let mask = |(index, word): (usize, &String)| {
+        let before = index.checked_sub(1).map_or("", |it| words[it].as_str());
+        // A rule of Redis' users gives a password as `>secret`.
+        let is_rule = word.starts_with('>') && words[..index].iter().any(|it| it == "--user");
+        if (before.starts_with('-') && is_secret(before)) || is_rule {
+            return "***".to_owned();
+        }
+        let (name, value) =
+            word.split_once('=').filter(|it| !it.0.contains([' ', '/'])).unwrap_or(("", word));
+        let prefix = &word[..word.len() - value.len()];
+        let inner = shlex::split(value)
+            .filter(|it| *it != [value] || !prefix.is_empty())
+            .unwrap_or_default();
+        let masked = without_passwords(&inner);
+        if is_secret(name) {
+            format!("{prefix}***")
+        } else if masked == inner {
+            without_password(word)
+        } else {
+            without_password(&format!("{prefix}{}", join(&masked)))
+        }
+    };
+    words.iter().enumerate().map(mask).collect()
+}
+
+/// Words as a line for a shell.
+#[must_use]
+pub fn join(words: &[String]) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_=:,./@+{}".contains(it);
+    let quoted = |word: &String| match word.as_str() {
+        "***" => word.clone(),
+        _ if !word.is_empty() && word.chars().all(is_plain) => word.clone(),
+        _ => shlex::try_quote(word).map_or_else(|_| word.clone(), String::from),
+    };
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addresses_of_other_clients_are_understood() {
+        for (text, ours) in [
+            ("redis://host", "resp://host:6379"),
+            ("rediss://me:a%2Fb@host:1/0?ca=x", "resps://me:a/b@host:1?ca=x"),
+            ("valkey://[::1],b:2/", "resp://[::1]:6379,b:2"),
+            ("10.0.0.1:7000", "resp://10.0.0.1:7000"),
+        ] {
+            assert_eq!(text.parse(), Ok(TargetName::Remote(ours.to_owned())));
+        }
+        assert!(
+            ["redis://host/1", "host", "redis://:a%3Fb@host"]
+                .iter()
+                .all(|it| it.parse::<TargetName>().is_err())
+        );
+    }
+
+    #[test]
+    fn passwords_in_commands_are_not_shown() {
+        for line in [
+            "run --cmd 'valkey-server --port {port} --requirepass s3cret'",
+            "run '--cmd=env GRIDKV_PASSWORD=s3cret gridkv'",
+            "run --cmd \"sh -c 'redis-server --masterauth s3cret'\"",
+            "cluster --node '--password=s3cret' --engine cluster_secret=s3cret",
+            "redis-server --user me on '>s3cret'",
+            "capacity resp://me:s3cret@host:1 --like=redis://:s3cret@other",
+        ] {
+            let shown = join(&without_passwords(&shlex::split(line).unwrap()));
+            assert!(!shown.contains("s3cret") && shown.contains("***"), "{shown}");
+        }
+        let line = "run --cmd 'gridkv --listen 127.0.0.1:{port}' --mix get=1 --password-file x";
+        assert_eq!(join(&without_passwords(&shlex::split(line).unwrap())), line);
+    }
 
     #[test]
     fn passwords_are_not_shown() {
@@ -86,6 +197,7 @@ mod tests {
             ("resp://a:1", "resp://a:1"),
             ("run resp://me:se@cret@a:1,b:2?x=1 -c 5", "run resp://me:***@a:1,b:2?x=1 -c 5"),
             ("resp://secret@a:1 resps://:b@c:1", "resp://:***@a:1 resps://:***@c:1"),
+            ("resp://me:p'a ?ss@a:1", "resp://me:***@a:1"),
             ("in-core", "in-core"),
         ] {
             assert_eq!(without_password(text), shown);

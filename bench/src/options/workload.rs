@@ -1,5 +1,7 @@
 //! What is asked of a target.
 
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -7,7 +9,7 @@ use clap::{Args, ValueEnum};
 use super::{positive, share};
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
-    CommandTemplate, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Workload,
+    CommandTemplate, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
 };
 
 /// Bytes of a value, unless a workload or an option says otherwise.
@@ -38,7 +40,7 @@ pub struct WorkloadOptions {
     /// The share of reads; the other requests write. Default: 0.5.
     #[arg(long, value_parser = share)]
     pub reads: Option<f64>,
-    /// Shares of operations, as in `get=0.95,set=0.05` or `get=90,incr=5,push=5`: get, set, insert,
+    /// Weights of operations, as in `get=0.95,set=0.05` or `get=90,incr=5,push=5`: get, set, insert,
     /// scan, rmw (read-modify-write), del, exists, incr, append, and those of --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
@@ -66,6 +68,23 @@ pub struct WorkloadOptions {
     /// What all randomness derives from.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
+    /// How many runs have gone before; agents are told that.
+    #[arg(long, default_value_t = 0, hide = true)]
+    pub run_number: u32,
+    /// Take the mix, the sizes, and the numbers of keys and connections from this running server or cluster, as far as
+    /// no option gives them. It is only read, for some seconds, and no value is fetched.
+    #[arg(long, value_name = "URL", conflicts_with = "replay")]
+    pub like: Option<super::TargetName>,
+    /// What --like has found, in words.
+    #[arg(skip)]
+    pub likeness: Option<String>,
+    /// Send the requests of this file: the output of MONITOR, an append-only file, or a CSV with the columns key, op and
+    /// size, or only keys. Of a dump (RDB) the keys and sizes are taken. May be repeated.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["workload", "keys", "key_size"])]
+    pub replay: Vec<PathBuf>,
+    /// The files of --replay, which all copies of these options read once.
+    #[arg(skip)]
+    trace: Arc<OnceLock<Result<Arc<Trace>, String>>>,
 }
 
 /// A time, or from one time to another.
@@ -117,7 +136,7 @@ impl WorkloadOptions {
             return Err(format!("--command {} is not part of --mix", unused.0.name));
         }
         let value_bytes = if preset.is_some() { ROW_BYTES } else { VALUE_BYTES };
-        Ok(Workload {
+        let workload = Workload {
             name: preset.map(|it| it.name),
             key_count: self.keys,
             key_sizes: self.key_size.clone(),
@@ -133,7 +152,60 @@ impl WorkloadOptions {
             scan_rows: self.scan_rows,
             time_to_live: self.ttl.map(|it| (it.0, it.1)),
             seed: self.seed,
-        })
+            run_number: self.run_number,
+            trace: None,
+            origin: self.likeness.clone(),
+        };
+        if self.replay.is_empty() { Ok(workload) } else { self.replayed(workload) }
+    }
+
+    fn replayed(&self, mut workload: Workload) -> Result<Workload, String> {
+        let trace = self.trace.get_or_init(|| Trace::read(&self.replay).map(Arc::new)).clone()?;
+        if let Some(mix) = trace.mix() {
+            if self.mix.is_some() || self.reads.is_some() {
+                return Err("--replay: the files name the operations: leave out --mix and --reads"
+                    .to_owned());
+            }
+            (workload.mix, workload.commands) = (mix, trace.commands());
+        }
+        if workload.mix.has(Operation::Scan) || workload.mix.has(Operation::Insert) {
+            return Err("--replay has no scans or insertions: its keys have no numbers".to_owned());
+        }
+        let (key_count, origin) = (trace.loaded_count(), Some(trace.describe()));
+        Ok(Workload { key_count, origin, trace: Some(trace), ..workload })
+    }
+
+    /// A command line that gives the same workload.
+    pub(super) fn arguments(&self) -> Vec<String> {
+        let TimeRange(min, max) = self.ttl.unwrap_or(TimeRange(Duration::ZERO, Duration::ZERO));
+        let is_made_up = self.replay.is_empty();
+        let distribution = self.distribution.and_then(|it| it.to_possible_value());
+        let options = [
+            ("workload", self.workload.as_ref().map(|it| it.name.to_owned())),
+            ("keys", is_made_up.then(|| self.keys.to_string())),
+            ("key-size", is_made_up.then(|| self.key_size.to_string())),
+            ("value-size", self.value_size.as_ref().map(Sizes::to_string)),
+            ("reads", self.reads.map(|it| it.to_string())),
+            ("mix", self.mix.clone()),
+            ("distribution", distribution.map(|it| it.get_name().to_owned())),
+            ("zipf-theta", Some(self.zipf_theta.to_string())),
+            ("hot-keys", Some(self.hot_keys.to_string())),
+            ("hot-requests", Some(self.hot_requests.to_string())),
+            ("scan-rows", Some(format!("{}-{}", self.scan_rows.0, self.scan_rows.1))),
+            ("ttl", self.ttl.map(|_| format!("{}ns-{}ns", min.as_nanos(), max.as_nanos()))),
+            ("seed", Some(self.seed.to_string())),
+            ("run-number", Some(self.run_number.to_string())),
+        ];
+        let given =
+            options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
+        let commands =
+            self.own_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
+        let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
+        given
+            .chain(commands)
+            .chain(files)
+            .chain(self.distinct.then(|| "--distinct".to_owned()))
+            .collect()
     }
 
     fn named(&self, name: DistributionName) -> Distribution {

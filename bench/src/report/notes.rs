@@ -1,11 +1,15 @@
-//! Notes that a reader must know before the figures: one list for the table, the page and the JSON.
+//! What a reader must know beside the figures: one list for terminal, page and JSON.
 //!
-//! A finding that holds for several runs of a report is one note, which names them.
+//! A finding that holds for several runs of a report is one note.
+
+use clap::ValueEnum;
+use serde::Serialize;
 
 use super::html::{Note, NoteKind};
-use super::{ClusterReport, CompareReport, Figures, RunReport, Setting, SweepReport};
-use crate::sweep::knee::End;
-use crate::target::Preparation;
+use super::units::{digits, percent, time};
+use super::{Figures, Setting};
+use crate::rounds::Row;
+use crate::statistics::Spread;
 
 /// If load threads of a closed loop are busy for more than this share of the time, the measurement
 /// may show the generator's speed.
@@ -15,299 +19,303 @@ const BUSY_SHARE_MAX: f64 = 0.95;
 /// disturb.
 const WAIT_SHARE_MAX: f64 = 0.05;
 
-/// Threads of an open loop that are always busy, and send a tenth of their requests later than this,
+/// Threads of an open loop that always have work, and send a tenth of their requests later than this,
 /// are too slow themselves: with a slow target they would sleep.
 const LATE_US_MAX: f64 = 100.0;
 
 /// Below this many seconds, CPU time in steps of a clock tick has less than two digits.
-const CPU_SECONDS_MIN: f64 = 1.0;
+const CPU_SECONDS_MIN: f64 = 0.5;
 
-/// Largest number of runs that a note names.
-const LABELS_MAX: usize = 4;
+/// Largest number of targets that a note names.
+const NAMES_MAX: usize = 4;
 
-struct Run<'a> {
-    /// Its name among the runs.
-    label: String,
-    figures: &'a Figures,
-    preparation: &'a Preparation,
-    /// How the generator was at its limit, if a search has found that.
-    generator_limit: Option<&'a str>,
+/// What a note is about, for programs. `bench/README.md` lists them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the texts of the notes say it")]
+pub enum Code {
+    Partial,
+    TooManyErrors,
+    MachineQuiet,
+    MachineDisturbed,
+    Refused,
+    Unsent,
+    GeneratorLimit,
+    RivalBusy,
+    SharedCpus,
+    MissingKeys,
+    ConditionsDiffer,
+    NoDisk,
+    DebugBuild,
+    ClosedLoop,
+    KeysGoAway,
+    OneMachine,
+    InProcess,
+    Sampled,
+    NoCpuTime,
+    CoarseCpuTime,
 }
 
-/// A finding about one run.
+impl Code {
+    /// A note with this code.
+    #[must_use]
+    pub fn note(self, text: impl Into<String>) -> Note {
+        let kind = match self {
+            Self::Partial => NoteKind::Partial,
+            Self::TooManyErrors => NoteKind::Failure,
+            Self::MachineQuiet | Self::MachineDisturbed => NoteKind::Machine,
+            Self::Refused
+            | Self::Unsent
+            | Self::GeneratorLimit
+            | Self::RivalBusy
+            | Self::SharedCpus
+            | Self::MissingKeys
+            | Self::ConditionsDiffer
+            | Self::NoDisk
+            | Self::DebugBuild => NoteKind::Warning,
+            Self::ClosedLoop
+            | Self::KeysGoAway
+            | Self::OneMachine
+            | Self::InProcess
+            | Self::Sampled
+            | Self::NoCpuTime
+            | Self::CoarseCpuTime => NoteKind::Information,
+        };
+        Note { code: self, kind, text: text.into() }
+    }
+}
+
+/// A finding about one run: a text that is the same for all runs, and a detail that differs.
 struct Finding {
-    kind: NoteKind,
-    /// The text, which is the same for all runs with this finding.
-    text: String,
-    /// The part that differs between runs.
+    note: Note,
     detail: Option<String>,
 }
 
-pub(super) fn run(report: &RunReport) -> Vec<Note> {
-    let run = Run {
-        label: String::new(),
-        figures: &report.figures,
-        preparation: &report.preparation,
-        generator_limit: None,
-    };
-    all(&report.setting, None, &[run], true)
+fn finding(code: Code, text: &str, detail: Option<String>) -> Finding {
+    Finding { note: code.note(text), detail }
 }
 
-pub(super) fn cluster(report: &ClusterReport) -> Vec<Note> {
-    let run = Run {
-        label: String::new(),
-        figures: &report.figures,
-        preparation: &report.preparation,
-        generator_limit: None,
-    };
-    let mut notes = all(&report.setting, None, &[run], true);
-    let text = "All nodes shared the processors and the disk of this machine with one another and \
-                with the load. A cluster of machines of their own has other figures.";
-    notes.push(Note { kind: NoteKind::Information, text: text.to_owned() });
-    notes
-}
-
-pub(super) fn compare(report: &CompareReport) -> Vec<Note> {
-    let comparison = &report.comparison;
-    let sides = [("A", &comparison.a), ("B", &comparison.b)];
-    let runs =
-        sides.into_iter().zip(&report.preparations).flat_map(|((side, runs), preparation)| {
-            runs.iter().enumerate().map(move |(index, figures)| Run {
-                label: format!("{side} {}", index + 1),
-                figures,
-                preparation,
-                generator_limit: None,
-            })
-        });
-    all(&report.setting, comparison.partial.as_deref(), &runs.collect::<Vec<_>>(), true)
-}
-
-pub(super) fn sweep(report: &SweepReport) -> Vec<Note> {
-    let runs = report.points.iter().enumerate().map(|(index, point)| Run {
-        label: format!("point {}", index + 1),
-        figures: &point.figures,
-        preparation: &point.preparation,
-        generator_limit: point.generator_limit.as_deref(),
-    });
-    // A search goes on until requests fail, and reports that with the knee.
-    let is_search = report.knee_bound_us.is_some();
-    let runs: Vec<Run<'_>> = runs.collect();
-    let mut notes = all(&report.setting, report.partial.as_deref(), &runs, !is_search);
-    if report.knees.iter().any(|it| it.outcome.end == End::GeneratorLimit) {
-        let text = "A search ended at the limit of the generator, not of the target: of higher rates \
-                    nothing is known.";
-        notes.push(Note { kind: NoteKind::Warning, text: text.to_owned() });
-    }
-    notes.sort_by_key(|it| it.kind);
-    notes
-}
-
-/// A run with a finding, and its detail.
+/// The name of a target with a finding, and its detail.
 type Place<'a> = (&'a str, Option<String>);
 
 /// The notes of all runs, the worst first.
-fn all(
-    setting: &Setting,
-    partial: Option<&str>,
-    runs: &[Run<'_>],
-    errors_matter: bool,
-) -> Vec<Note> {
-    let told = |reason: &&str| !runs.iter().any(|it| it.figures.partial.as_deref() == Some(reason));
-    let mut notes: Vec<Note> = partial
-        .filter(told)
-        .map(|it| Note { kind: NoteKind::Partial, text: it.to_owned() })
-        .into_iter()
-        .collect();
-    let mut gathered: Vec<(Finding, Vec<Place<'_>>)> = Vec::new();
-    for run in runs {
-        for mut finding in findings(setting, run, errors_matter) {
-            let detail = finding.detail.take();
-            match gathered.iter_mut().find(|it| it.0.text == finding.text) {
-                Some((_, places)) => places.push((&run.label, detail)),
-                None => gathered.push((finding, vec![(&run.label, detail)])),
+pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> Vec<Note> {
+    let mut notes: Vec<Note> = partial.map(|it| Code::Partial.note(it)).into_iter().collect();
+    let mut gathered: Vec<(Note, Vec<Place<'_>>)> = Vec::new();
+    for row in rows {
+        notes.extend(
+            row.refusal
+                .iter()
+                .map(|why| Code::Refused.note(format!("{} was not measured: {why}", row.name))),
+        );
+        for Finding { note, detail } in findings(setting, row) {
+            match gathered.iter_mut().find(|it| it.0 == note) {
+                Some((_, places)) if places.iter().any(|it| it.0 == row.name) => {}
+                Some((_, places)) => places.push((&row.name, detail)),
+                None => gathered.push((note, vec![(&row.name, detail)])),
             }
         }
     }
-    notes.extend(gathered.into_iter().map(|(finding, places)| Note {
-        kind: finding.kind,
-        text: with_places(finding.text, &places, runs.len()),
-    }));
+    notes.extend(
+        gathered.into_iter().map(|(note, places)| Note {
+            text: with_places(note.text, &places, rows.len()),
+            ..note
+        }),
+    );
+    notes.extend(machine(rows));
+    if setting.load.pace == "closed" {
+        notes.push(Code::ClosedLoop.note(
+            "A closed loop sends nothing while the target stalls, so its latencies hide stalls. For latencies use --rate, or `capacity`.",
+        ));
+    }
     if cfg!(debug_assertions) {
-        let text = "This program was built without optimization: it and an engine in it are far \
-                    slower than a release build.";
-        notes.push(Note { kind: NoteKind::Warning, text: text.to_owned() });
+        let text = "This program was built without optimization: it and an engine in it are far slower than a release build.";
+        notes.push(Code::DebugBuild.note(text));
     }
     notes.sort_by_key(|it| it.kind);
     notes
 }
 
-/// A text with the names of its runs, unless it holds for all, and with the details that differ.
-fn with_places(text: String, places: &[Place<'_>], run_count: usize) -> String {
-    let is_everywhere = places.len() == run_count;
-    let words = places.iter().filter_map(|(label, detail)| match detail {
-        None if is_everywhere => None,
-        None => Some((*label).to_owned()),
-        Some(detail) if label.is_empty() => Some(detail.clone()),
-        Some(detail) => Some(format!("{label}: {detail}")),
+/// One line about other programs, by the median run. Threads of the load and of the server know how long they have waited
+/// for a CPU.
+fn machine(rows: &[&Row]) -> Option<Note> {
+    let waited = |run: &Figures| {
+        let of_server = run
+            .server
+            .as_ref()
+            .and_then(|it| Some(it.cpus_awaited? / (it.cpus_awaited? + it.cpus_busy?).max(1.0)));
+        run.generator.iter().map(|it| it.starved_share).chain(of_server).reduce(f64::max)
+    };
+    let share = Spread::of(rows.iter().flat_map(|it| &it.runs).filter_map(waited))?.median;
+    Some(if share > WAIT_SHARE_MAX {
+        let waits = format!("threads waited for a CPU for {:.0} % of their time", share * 100.0);
+        Code::MachineDisturbed
+            .note(format!("Disturbed: {waits}. Ratios hold, single figures do not."))
+    } else {
+        Code::MachineQuiet.note("Quiet: threads seldom waited for a CPU.")
+    })
+}
+
+/// A text with the names of its targets, unless it holds for all, and with their first details.
+fn with_places(text: String, places: &[Place<'_>], row_count: usize) -> String {
+    let words = places.iter().filter_map(|(name, detail)| match detail {
+        None if places.len() == row_count => None,
+        None => Some((*name).to_owned()),
+        Some(detail) if row_count == 1 => Some(detail.clone()),
+        Some(detail) => Some(format!("{name}: {detail}")),
     });
     let words: Vec<String> = words.collect();
     if words.is_empty() {
         return text;
     }
-    let rest = words.len().saturating_sub(LABELS_MAX);
+    let rest = words.len().saturating_sub(NAMES_MAX);
     let rest = if rest > 0 { format!("; and {rest} more") } else { String::new() };
-    format!("{text} ({}{rest})", words[..words.len().min(LABELS_MAX)].join("; "))
+    format!("{text} ({}{rest})", words[..words.len().min(NAMES_MAX)].join("; "))
 }
 
-fn findings(setting: &Setting, run: &Run<'_>, errors_matter: bool) -> Vec<Finding> {
+fn findings(setting: &Setting, row: &Row) -> Vec<Finding> {
     let mut found = Vec::new();
-    let figures = run.figures;
-    if let Some(reason) = &figures.partial {
-        found.push(Finding { kind: NoteKind::Partial, text: reason.clone(), detail: None });
+    if row.is_lower_bound() {
+        let text = "The load was at its own limit, so the target may hold more. More --threads on CPUs of their own, or --agent, tell.";
+        found.push(finding(Code::GeneratorLimit, text, None));
     }
-    if errors_matter && let Some(detail) = figures.too_many_errors(setting.load.errors_max) {
-        let text = "More requests failed than are allowed to: the figures are not to be relied on.";
-        found.push(finding(NoteKind::Failure, text, Some(detail)));
+    for run in &row.runs {
+        // A search goes on until requests fail, and reports that with the knee.
+        if row.searches.is_empty() {
+            found.extend(errors(setting, run));
+            found.extend(generator(run));
+            found.extend(precision(run));
+        }
+        found.extend(neighbours(setting, run));
+        found.extend(missing(setting, row, run));
     }
-    if figures.errors.unsent > 0 {
-        let text = "Requests were due and never sent, as the target was behind; how long they \
-                    waited is among the latencies.";
-        let detail = format!("{} requests", figures.errors.unsent);
-        found.push(finding(NoteKind::Warning, text, Some(detail)));
-    }
-    found.extend(generator(setting, run));
-    found.extend(neighbours(setting, figures));
-    found.extend(missing(setting, run));
-    found.extend(precision(figures));
     found
 }
 
-fn finding(kind: NoteKind, text: &str, detail: Option<String>) -> Finding {
-    Finding { kind, text: text.to_owned(), detail }
+fn errors(setting: &Setting, run: &Figures) -> impl Iterator<Item = Finding> {
+    let failed = run.too_many_errors(setting.load.errors_max).map(|detail| {
+        let text = "More requests failed than are allowed to: the figures are not to be relied on.";
+        finding(Code::TooManyErrors, text, Some(detail))
+    });
+    let unsent = (run.errors.unsent > 0).then(|| {
+        let text = "Requests were due and never sent, as the target was behind; how long they waited is among the latencies.";
+        finding(Code::Unsent, text, Some(format!("{} requests", run.errors.unsent)))
+    });
+    failed.into_iter().chain(unsent)
 }
 
 /// Whether the measurement shows the generator's speed.
-fn generator(setting: &Setting, run: &Run<'_>) -> Vec<Finding> {
-    let Some(generator) = &run.figures.generator else { return Vec::new() };
-    let mut found = Vec::new();
-    let warning = |text: &str, detail| finding(NoteKind::Warning, text, Some(detail));
-    let is_busy = generator.busy_share > BUSY_SHARE_MAX;
-    let late = run.figures.send_delay.as_ref().map_or(0.0, |it| it.p90_us);
-    // If there are no calls between them, generator and engine are one thread.
-    let is_engine = run.figures.server.is_none() && !run.figures.engine_cpus.is_empty();
-    if setting.load.pace == "closed" && is_busy && !is_engine {
-        let text = "The load threads were busy nearly all the time: they, and not the target, may \
-                    be what was measured. More --threads on CPUs of their own tell.";
-        found.push(warning(text, format!("{:.0} % busy", generator.busy_share * 100.0)));
-    }
-    if let Some(limit) = run.generator_limit {
-        let text = "The generator was at its limit: latencies are partly its own.";
-        found.push(warning(text, limit.to_owned()));
-        return found;
-    }
-    if setting.load.pace == "open" && is_busy && late > LATE_US_MAX {
-        let text = "The load threads were busy all the time and sent late: latencies are partly \
-                    their own. More --threads on CPUs of their own help.";
-        found.push(warning(text, format!("one request in ten {late:.0} us late or more")));
-    }
-    if generator.starved_share > WAIT_SHARE_MAX {
-        let text = "The load threads were kept from their CPUs by other threads for a part of the \
-                    time: the figures are those of a machine that was disturbed.";
-        let detail = format!("{:.0} %", generator.starved_share * 100.0);
-        found.push(warning(text, detail));
-    }
-    found
-}
-
-/// Other programs on the CPUs.
-fn neighbours(setting: &Setting, figures: &Figures) -> Vec<Finding> {
-    let mut found = Vec::new();
-    if !figures.engine_cpus.is_empty() {
-        let text = "The engine ran in this process: no socket, no protocol, no network.";
-        found.push(finding(NoteKind::Information, text, None));
-    }
-    let Some(server) = &figures.server else { return found };
-    if let Some(generator) = figures.generator.as_ref().filter(|_| !server.includes_callers) {
-        let shared: Vec<_> = server.pinned_cpus.intersection(&generator.pinned_cpus).collect();
-        let is_free = server.pinned_cpus.is_empty() || generator.pinned_cpus.is_empty();
-        let busy = server.cpus_busy.unwrap_or(0.0).ceil().max(1.0);
-        let is_full = generator.threads as f64 + busy >= setting.machine.cpu_count as f64;
-        if !shared.is_empty() {
-            let cpus = super::words::list(shared);
-            let text = "Load threads and server were pinned to the same CPUs: each took from the \
-                        other.";
-            found.push(finding(NoteKind::Warning, text, Some(format!("CPU {cpus}"))));
-        } else if is_free && is_full {
-            let text = format!(
-                "Load threads and server may have shared a CPU: not both are pinned, and {} CPUs \
-                 leave none to spare. --client-cpus and --server-cpus keep them apart.",
-                setting.machine.cpu_count
-            );
-            found.push(finding(NoteKind::Warning, &text, None));
-        }
-    }
-    if let Some(awaited) = server.cpus_awaited.filter(|it| *it > WAIT_SHARE_MAX) {
-        let text = "The server's threads waited for CPUs that others used: the figures are those of \
-                    a machine that was disturbed.";
-        found.push(finding(NoteKind::Warning, text, Some(format!("{awaited:.2} CPUs awaited"))));
-    }
-    if !server.includes_callers {
-        let text = "Client and server were on one machine: they shared its caches and its memory \
-                    bandwidth, and no network was between them.";
-        found.push(finding(NoteKind::Information, text, None));
-    }
-    found
-}
-
-fn missing(setting: &Setting, run: &Run<'_>) -> Option<Finding> {
-    let figures = run.figures;
-    if figures.missing_keys == 0 {
-        return None;
-    }
-    let workload = &setting.workload;
-    let goes_away =
-        workload.ttl_seconds.is_some() || workload.mix.iter().any(|it| it.operation == "delete");
-    let (kind, text) = if goes_away {
-        (NoteKind::Information, "Some requests found no key, as keys expire or are deleted.")
-    } else if run.preparation.loading.is_some() {
-        let text = "Requests found no key although all were loaded: the target does not keep them, \
-                    or no longer.";
-        (NoteKind::Warning, text)
-    } else {
-        let text = "Requests found no key, which costs a target less than to find one. Was --load \
-                    left out?";
-        (NoteKind::Warning, text)
+fn generator(run: &Figures) -> Option<Finding> {
+    // Threads that call an engine in this process do its work, too.
+    let generator = run
+        .generator
+        .as_ref()
+        .filter(|it| it.busy_share > BUSY_SHARE_MAX && run.engine_cpus.is_empty())?;
+    let Some(delay) = &run.send_delay else {
+        let text = "The load threads were busy nearly all the time: they, and not the target, may be what was measured. \
+                    More --threads on CPUs of their own tell.";
+        return Some(finding(
+            Code::GeneratorLimit,
+            text,
+            Some(format!("{:.0} % busy", generator.busy_share * 100.0)),
+        ));
     };
-    let share = figures.missing_keys as f64 / figures.requests.max(1) as f64 * 100.0;
-    let detail = format!("{share:.2} % of requests");
-    Some(finding(kind, text, Some(detail)))
+    let text = "The load threads were busy all the time and sent late: latencies are partly their own. More --threads on \
+                CPUs of their own help.";
+    let detail = format!("one request in ten {} late or more", time(delay.p90_us));
+    (delay.p90_us > LATE_US_MAX).then(|| finding(Code::GeneratorLimit, text, Some(detail)))
+}
+
+/// Who else was on the CPUs.
+fn neighbours(setting: &Setting, run: &Figures) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let Some(rival) = &run.rival {
+        let text = format!(
+            "{} did not rest while another target was measured. Let this program start it, or stop it meanwhile.",
+            rival.name
+        );
+        found.push(finding(
+            Code::RivalBusy,
+            &text,
+            Some(format!("{} CPUs busy beside it", digits(rival.cpus_busy))),
+        ));
+    }
+    if !run.engine_cpus.is_empty() {
+        found.push(finding(
+            Code::InProcess,
+            "The engine ran in this process: no socket, no protocol, no network.",
+            None,
+        ));
+    }
+    let server = run.server.as_ref().filter(|it| !it.includes_callers && setting.load.agents == 0);
+    let Some((server, generator)) = server.zip(run.generator.as_ref()) else { return found };
+    let shared: Vec<_> = server.pinned_cpus.intersection(&generator.pinned_cpus).collect();
+    let is_free = server.pinned_cpus.is_empty() || generator.pinned_cpus.is_empty();
+    let busy = server.cpus_busy.unwrap_or(0.0).ceil().max(1.0);
+    if !shared.is_empty() {
+        let text =
+            "Load threads and server were pinned to the same CPUs: each took from the other.";
+        found.push(finding(
+            Code::SharedCpus,
+            text,
+            Some(format!("CPU {}", super::words::list(shared))),
+        ));
+    } else if is_free && generator.threads as f64 + busy >= setting.machine.cpu_count as f64 {
+        let text = "Load threads and server may have shared a CPU: --client-cpus and --server-cpus keep them apart.";
+        found.push(finding(Code::SharedCpus, text, None));
+    }
+    let text = "Client and server were on one machine: they shared its caches and its memory, and no network was between them.";
+    found.push(finding(Code::OneMachine, text, None));
+    found
+}
+
+fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
+    let workload = &setting.workload;
+    // Commands of other types find nothing until one of them has written.
+    let is_unsure = |it: &super::OperationShare| it.operation == "del" || it.command.is_some();
+    let (code, text) = if workload.ttl_seconds.is_some()
+        || workload.is_replayed
+        || workload.mix.iter().any(is_unsure)
+    {
+        (
+            Code::KeysGoAway,
+            "Some requests found no key, as keys expire, are deleted, or are not written yet.",
+        )
+    } else if row.preparation.loading.is_some() {
+        (
+            Code::MissingKeys,
+            "Requests found no key although all were loaded: the target does not keep them, or no longer.",
+        )
+    } else {
+        (
+            Code::MissingKeys,
+            "Requests found no key, which costs a target less than to find one. Was --load left out?",
+        )
+    };
+    let detail =
+        format!("{} of requests", percent(run.missing_keys as f64 / run.requests.max(1) as f64));
+    (run.missing_keys > 0).then(|| finding(code, text, Some(detail)))
 }
 
 /// The precision of the figures.
-fn precision(figures: &Figures) -> Vec<Finding> {
-    let mut found = Vec::new();
-    if figures.latency_stride > 1 {
-        let text = format!("One request in {} was timed.", figures.latency_stride);
-        found.push(finding(NoteKind::Information, &text, None));
-    }
-    match &figures.server {
-        None if figures.engine_cpus.is_empty() => {
-            let text = "The server's CPU time was not measured: its process is not to be seen \
-                        here, or gone.";
-            found.push(finding(NoteKind::Information, text, None));
+fn precision(run: &Figures) -> impl Iterator<Item = Finding> {
+    let sampled = (run.latency_stride > 1).then(|| {
+        finding(Code::Sampled, &format!("One request in {} was timed.", run.latency_stride), None)
+    });
+    let cpu = match run.server.as_ref().map(|it| it.cpus_busy.unwrap_or(0.0) * run.seconds) {
+        None if run.engine_cpus.is_empty() => Some(finding(
+            Code::NoCpuTime,
+            "The server's CPU time was not measured: its process is not to be seen here, or gone.",
+            None,
+        )),
+        Some(..CPU_SECONDS_MIN) => {
+            let ticks = rustix::param::clock_ticks_per_second();
+            let text = format!(
+                "CPU time is counted in ticks of 1/{ticks} s, and there was little of it: CPU time per request is coarse."
+            );
+            Some(finding(Code::CoarseCpuTime, &text, None))
         }
-        Some(server) => {
-            let seconds = server.cpus_busy.unwrap_or(0.0) * figures.seconds;
-            if seconds < CPU_SECONDS_MIN {
-                let text = format!(
-                    "CPU time is counted in ticks of 1/{} s, and there was little of it: CPU time \
-                     per request is coarse.",
-                    rustix::param::clock_ticks_per_second()
-                );
-                found.push(finding(NoteKind::Information, &text, Some(format!("{seconds:.2} s"))));
-            }
-        }
-        None => {}
-    }
-    found
+        _ => None,
+    };
+    sampled.into_iter().chain(cpu)
 }

@@ -6,40 +6,39 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::hgrm;
 use super::html::{self, Note, Page};
+use super::{Figures, csv, hgrm, markdown, sum, text};
 use crate::options::OutputOptions;
-use crate::record::Latencies;
+use crate::statistics::Estimate;
+use crate::summary::Summary;
 
 /// The result of a command.
 pub trait Report: Serialize {
-    /// The report for a terminal.
-    fn table(&self) -> String;
-
-    /// Remarks that a reader must know before the figures.
-    fn notes(&self) -> Vec<Note>;
-
-    /// The report for a browser.
+    /// The report for people: terminal, browser and Markdown show it.
     fn page(&self) -> Page;
 
-    /// The report as a section of a Markdown file.
-    fn markdown(&self, title: Option<&str>) -> String;
+    /// All measurements, by the name of their target.
+    fn runs(&self) -> Vec<(&str, &[Figures])>;
 
-    /// All latencies; those of a comparison by side, each with the side's name.
-    fn latencies(&self) -> Vec<(&'static str, Latencies)>;
+    /// Why the measurements are incomplete or not reliable.
+    fn failure(&self) -> Option<String>;
+
+    /// The figures that `--fail-if` is about: ratios, if it is a comparison.
+    fn judged(&self, is_ratio: bool) -> Summary<Estimate>;
 }
 
-/// A report with its notes, as JSON.
+/// A report with its answer and its notes, as JSON.
 #[derive(Serialize)]
 pub(super) struct Noted<'a, R> {
+    answer: &'a [String],
+    notes: &'a [Note],
     #[serde(flatten)]
     report: &'a R,
-    notes: Vec<Note>,
 }
 
 impl<'a, R: Report> Noted<'a, R> {
-    pub(super) fn new(report: &'a R) -> Self {
-        Self { report, notes: report.notes() }
+    pub(super) fn new(report: &'a R, page: &'a Page) -> Self {
+        Self { answer: &page.answer, notes: &page.notes, report }
     }
 }
 
@@ -50,26 +49,36 @@ impl<'a, R: Report> Noted<'a, R> {
 ///
 /// When writing fails.
 pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
+    let mut page = report.page();
+    page.title = output.title.clone().unwrap_or(page.title);
     if output.json.as_deref() != Some("-") {
-        print(&report.table())?;
+        print(&text::render(&page))?;
     }
     if let Some(path) = &output.json {
-        write_json(path, &Noted::new(report))?;
+        write_json(path, &Noted::new(report, &page))?;
     }
     if let Some(path) = &output.html {
-        let mut page = report.page();
-        if let Some(title) = &output.title {
-            page.title.clone_from(title);
-        }
         write(Path::new(path), &html::render(&page))?;
     }
     if let Some(path) = &output.markdown {
-        append(Path::new(path), &report.markdown(output.title.as_deref()))?;
+        append(Path::new(path), &markdown::render(output.title.as_deref(), &page))?;
+    }
+    let runs = report.runs();
+    if let Some(path) = &output.csv {
+        csv::write(Path::new(path), &runs)
+            .map_err(|error| io::Error::other(format!("{path}: {error}")))?;
     }
     if let Some(path) = &output.hgrm {
-        for (side, latencies) in report.latencies() {
-            let text = hgrm::text(latencies.histogram(), hgrm::MICROSECONDS);
-            write(&with_side(Path::new(path), side), &text)?;
+        for (index, (_, of_target)) in runs.iter().enumerate() {
+            let side = match runs.len() {
+                1 => String::new(),
+                2 => ["a", "b"][index].to_owned(),
+                _ => (index + 1).to_string(),
+            };
+            write(
+                &with_side(Path::new(path), &side),
+                &hgrm::text(sum(of_target).histogram(), hgrm::MICROSECONDS),
+            )?;
         }
     }
     Ok(())

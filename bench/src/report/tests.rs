@@ -9,8 +9,10 @@ use crate::keys::Distribution;
 use crate::proc::CpuTime;
 use crate::record::Sample;
 use crate::record::{Answer, Recorder};
-use crate::sweep::knee::{End, Outcome, Point, Reason};
-use crate::target::{GeneratorCost, Idle, LoadMemory, Loading, ServerCost};
+use crate::rounds::Row;
+use crate::rounds::knee::{Bound, Outcome, Point, Reason};
+use crate::summary::Summary;
+use crate::target::{GeneratorCost, Idle, LoadMemory, Loading, Preparation, ServerCost};
 use crate::timeline::Timeline;
 use crate::workload::{Mix, Sizes};
 use std::time::Instant;
@@ -28,6 +30,9 @@ fn workload() -> Workload {
         scan_rows: (1, 100),
         time_to_live: None,
         seed: 1,
+        run_number: 0,
+        trace: None,
+        origin: None,
     }
 }
 
@@ -53,13 +58,15 @@ fn setting() -> Setting {
             threads: Some(1),
             calls: None,
             batch: None,
+            agents: 0,
+            duration_seconds: Some(2.0),
             warmup_seconds: 1.0,
             errors_max: 0.0,
         },
     }
 }
 
-fn measurement() -> Measurement {
+pub(crate) fn measurement() -> Measurement {
     let timeline = Timeline::new(Instant::now());
     let mut recorder = Recorder::feeding(timeline.feed());
     for micros in 1..=80 {
@@ -100,6 +107,8 @@ fn measurement() -> Measurement {
 
 fn preparation() -> Preparation {
     Preparation {
+        program: Some("Valkey 9.1.0".to_owned()),
+        primaries: None,
         loading: Some(Loading {
             keys: 1000,
             seconds: 0.5,
@@ -117,13 +126,23 @@ fn preparation() -> Preparation {
     }
 }
 
+/// A row whose rounds have these rates, and 20 errors each.
+fn row(name: &str, rates: &[f64]) -> Row {
+    let run = Figures::new(&measurement());
+    let runs: Vec<Figures> =
+        rates.iter().map(|it| Figures { rate: Some(*it), ..run.clone() }).collect();
+    let rounds: Vec<Summary> = runs.iter().map(Summary::of).collect();
+    let (name, target, means) =
+        (name.to_owned(), "resp://host:1".to_owned(), Summary::means(&rounds));
+    Row { name, target, preparation: preparation(), means, rounds, runs, ..Row::default() }
+}
+
 fn run_report() -> RunReport {
-    RunReport {
-        setting: setting(),
-        target: "resp://host:1".to_owned(),
-        preparation: preparation(),
-        figures: Figures::new(&measurement()),
-    }
+    RunReport::new(setting(), row("Valkey", &[40.0]), None)
+}
+
+fn terminal(report: &impl Report) -> String {
+    text::render(&report.page())
 }
 
 /// Paths of all fields, those of array elements once.
@@ -189,150 +208,158 @@ fn fields(report: &impl Serialize) -> Vec<String> {
 #[test]
 fn form_of_the_json_is_stable() {
     assert_fields(&run_report(), "run_fields.txt");
-    assert_fields(&compare_report(1), "compare_fields.txt");
+    assert_fields(&compare_report(&[1.0]), "compare_fields.txt");
+    assert_fields(&capacity_report(), "sweep_fields.txt");
 }
 
 /// Compares the fields of a report with a file. With `UPDATE_EXPECT=1` the file is written anew
 /// instead.
 fn assert_fields(report: &impl Report, file: &str) {
     let path = format!("{}/src/report/{file}", env!("CARGO_MANIFEST_DIR"));
-    let found = fields(&publish::Noted::new(report)).join("\n") + "\n";
+    let found = fields(&publish::Noted::new(report, &report.page())).join("\n") + "\n";
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(&path, &found).unwrap();
     }
     assert_eq!(found, std::fs::read_to_string(&path).unwrap());
 }
 
-/// A comparison of two equal sides.
-fn compare_report(pair_count: usize) -> CompareReport {
-    let runs = || vec![Figures::new(&measurement()); pair_count];
-    CompareReport {
-        setting: setting(),
-        targets: ["a".to_owned(), "b".to_owned()],
-        preparations: [Preparation::default(), Preparation::default()],
-        comparison: Comparison::new(runs(), runs(), None),
+#[test]
+fn every_code_of_notes_is_documented() {
+    for code in <Code as clap::ValueEnum>::value_variants() {
+        let name = serde_json::to_value(code).unwrap();
+        assert!(
+            include_str!("../../README.md").contains(&format!("`{}`", name.as_str().unwrap())),
+            "{name}"
+        );
     }
 }
 
-#[test]
-fn comparison_says_in_words_what_it_can_tell() {
-    let words = |pair_count| {
-        let table = text::comparison_table(&compare_report(pair_count));
-        let line = table.lines().find(|it| it.starts_with("A / B req/s")).unwrap().to_owned();
-        line.trim_start_matches("A / B req/s").trim().to_owned()
-    };
-    let columns = |line: &str| line.split_ascii_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(columns(&words(5)), "1.000 1.000 1.000 1.000 1.000 no difference");
-    assert_eq!(columns(&words(1)), "1.000 - - 1.000 1.000 too few pairs to tell");
-    assert_eq!(columns(&words(0)), "- - - - - not measured");
+/// A comparison with a side that always has the rate 1.
+fn compare_report(rates: &[f64]) -> CompareReport {
+    let comparison =
+        Comparison::new(row("GridKV", rates), row("Valkey", &vec![1.0; rates.len()]), None);
+    CompareReport { setting: setting(), comparison }
 }
 
 #[test]
-fn errors_stand_beside_the_rate() {
-    let table = text::run_table(&run_report());
-    let line = table.lines().find(|it| it.starts_with("rate")).unwrap();
-    let expected = "rate          40 req/s (80 requests in 2.000 s); \
-                    ERRORS: 20 error replies, 0 lost connections, 0 unanswered, 0 unsent";
-    assert_eq!(line, expected);
-    assert!(table.contains("\nfirst error   OOM\n"), "{table}");
+fn comparison_begins_with_what_it_can_tell() {
+    let first_line =
+        |rates: &[f64]| terminal(&compare_report(rates)).lines().next().unwrap().to_owned();
+    let higher = first_line(&[1.14, 1.16, 1.15, 1.15, 1.15]);
+    assert_eq!(higher, "GridKV answers 1.15 times as many requests as Valkey (1.14 to 1.16).");
+    // One row alone would call this a difference: it is 3.4 standard errors.
+    assert!(
+        first_line(&[1.02, 1.08, 1.05, 1.09, 1.02])
+            .starts_with("No difference in rate is shown between GridKV and Valkey")
+    );
+    assert!(first_line(&[2.0]).ends_with("that may be noise."));
+    assert_eq!(first_line(&[]), "GridKV and Valkey have no rates to compare.");
+}
+
+#[test]
+fn run_begins_with_rate_and_errors() {
+    let text = terminal(&run_report());
+    let expected = "Valkey answered 40.0 requests a second, with ERRORS: 20 refused.\n\
+                    Half of them took at most 50.0 us, and 99 % at most 100 us.\n";
+    assert!(text.starts_with(expected), "{text}");
+    for line in [
+        "\nfirst error   OOM\n",
+        "\nworkload      ycsb-a: 50 % get, 50 % set; 1,000 keys of 16 B, zipfian 0.99; values of 64 B; seed 1\n",
+        "\n  get     80  40.5 us  40.0 us",
+        "A closed loop sends nothing while the target stalls",
+    ] {
+        assert!(text.contains(line), "{line} is not in {text}");
+    }
 }
 
 #[test]
 fn response_and_service_time_stand_side_by_side() {
     let mut report = run_report();
-    assert!(!text::run_table(&report).contains("response"));
+    assert!(!terminal(&report).contains("response"));
     let latency = report.figures.latency.clone().unwrap();
     report.figures.latency_service = Some(LatencySummary { p99_us: 7.0, ..latency });
-    let table = text::run_table(&report);
-    for (name, p99) in [("  response", " 100.0 "), ("  service", " 7.000 ")] {
+    let table = terminal(&report);
+    for (name, p99) in [("  response", " 100 us "), ("  service", " 7.00 us ")] {
         let line = table.lines().find(|it| it.starts_with(name)).unwrap();
         assert!(line.contains(p99), "{line}");
     }
 }
 
-/// Each operation has a line and the workload is told in words.
 #[test]
-fn report_names_each_operation_and_the_workload() {
-    let table = text::run_table(&run_report());
-    let names: Vec<&str> = table
-        .lines()
-        .skip_while(|it| !it.starts_with("latency"))
-        .filter(|it| it.starts_with("  "))
-        .filter_map(|it| it.split_ascii_whitespace().next())
-        .collect();
-    assert_eq!(names[..3], ["all", "get", "set"]);
-    let expected = "workload      ycsb-a: 50.0000 % get, 50.0000 % set; 1000 keys of 16 B, \
-                    zipfian 0.99; values of 64 B; seed 1\n";
-    assert!(table.contains(expected), "{table}");
-}
-
-#[test]
-fn partial_result_is_marked() {
+fn partial_result_is_marked_in_harmless_letters() {
     let mut report = run_report();
-    assert!(!text::run_table(&report).contains("PARTIAL"));
-    report.figures.partial = Some("host died".to_owned());
-    assert!(text::run_table(&report).contains("\nPARTIAL       host died\n"));
+    assert!(!terminal(&report).contains("PARTIAL"));
+    report.partial = Some("host\u{7} died".to_owned());
+    assert!(terminal(&report).contains("\nPARTIAL       host? died\n"));
 }
 
-#[test]
-fn short_latencies_keep_their_digits() {
-    let mut report = run_report();
-    report.figures.latency.as_mut().unwrap().p50_us = 0.123;
-    let table = text::run_table(&report);
-    let line = table.lines().find(|it| it.starts_with("  all")).unwrap();
-    assert!(line.contains(" 0.123 "), "{line}");
-}
-
-#[test]
-fn no_column_of_table_runs_into_next() {
-    let table = text::run_table(&run_report());
-    let line = table.lines().find(|it| it.starts_with("  all")).unwrap();
-    let cells: Vec<&str> = line.split_ascii_whitespace().collect();
-    assert_eq!(cells, ["all", "100", "52.4", "50.0", "100.0", "100.0", "100.0", "100.0", "100.0"]);
-}
-
-fn sweep_report() -> SweepReport {
-    let knobs: crate::server::Values = [("pipeline".to_owned(), "8".to_owned())].into();
-    let point = |offered: f64, p99_9_us: f64| Point {
+fn capacity_report() -> SweepReport {
+    let point = |offered: f64, latency_us: f64| Point {
         offered,
         achieved: offered,
         seconds: 1.0,
-        p99_9_us: Some(p99_9_us),
+        latency_us: Some(latency_us),
         failed: 0,
         unsent: 0,
-        partial: None,
-        generator_limit: None,
+        is_generator_late: false,
     };
-    SweepReport {
-        setting: setting(),
-        knobs: vec![KnobReport { name: "pipeline".to_owned(), values: vec!["8".to_owned()] }],
-        knee_bound_us: Some(5000.0),
-        partial: Some("host died".to_owned()),
-        points: vec![PointReport {
-            knobs: knobs.clone(),
-            target: "resp://host:1".to_owned(),
-            offered_rate: Some(1000.0),
-            generator_limit: None,
-            preparation: preparation(),
-            figures: Figures::new(&measurement()),
-        }],
-        best: None,
-        knees: vec![KneeReport {
-            knobs,
-            points: 1,
-            outcome: Outcome {
-                end: End::Found,
-                knee: Some(point(1000.0, 500.0)),
-                failing: Some(point(1050.0, 9000.0)),
-                reason: Some(Reason::Latency),
-            },
-        }],
-    }
+    let search = Outcome {
+        knee: Some(point(1000.0, 500.0)),
+        failing: Some(point(1050.0, 9000.0)),
+        reason: Some(Reason::Latency),
+    };
+    let row = Row { searches: vec![search; 3], ..row("Valkey", &[60_000.0, 61_000.0, 62_000.0]) };
+    let mut setting = setting();
+    setting.load.search();
+    let bound = Some(Bound::new(99.0, Duration::from_millis(2)));
+    SweepReport { setting, knobs: Vec::new(), bound, partial: None, rows: vec![row], best: vec![0] }
 }
 
 #[test]
-fn form_of_json_of_sweep_is_stable() {
-    assert_fields(&sweep_report(), "sweep_fields.txt");
+fn capacity_begins_with_the_number() {
+    let mut report = capacity_report();
+    assert_eq!(
+        report.page().answer,
+        ["Valkey holds 61,000 requests a second (58,600 to 63,500) within a p99 of 2.00 ms."]
+    );
+    report.rows[0]
+        .searches
+        .iter_mut()
+        .flat_map(|it| &mut it.failing)
+        .for_each(|it| it.is_generator_late = true);
+    assert!(report.page().answer[0].starts_with("Valkey holds at least 61,000"));
+    report.rows[0].rounds.push(Summary::default());
+    assert!(report.page().answer[0].ends_with("and no rate at all in 1 of 4 rounds."));
+    assert_eq!(report.judged(false), Summary::default(), "no condition passes on the lucky rounds");
+    (report.rows[0].means, report.best) = (Summary::default(), Vec::new());
+    assert!(report.page().answer[0].ends_with(
+        "no rate within a p99 of 2.00 ms: even at 1,050 requests a second it is 9.00 ms."
+    ));
+    assert!(report.failure().is_some());
+}
+
+#[test]
+fn legend_names_percentiles_beside_a_fixed_knob() {
+    let knob = |name: &str, values: &[&str]| KnobReport {
+        name: name.to_owned(),
+        values: values.iter().map(|it| (*it).to_owned()).collect(),
+    };
+    let point = |pipeline: &str| {
+        let knobs = [("pipeline", pipeline), ("connections", "10")]
+            .map(|it| (it.0.to_owned(), it.1.to_owned()));
+        Row { knobs: knobs.into(), ..row(pipeline, &[5.0]) }
+    };
+    let knobs = vec![knob("pipeline", &["1", "4"]), knob("connections", &["10"])];
+    let page =
+        SweepReport { knobs, bound: None, rows: vec![point("1"), point("4")], ..capacity_report() }
+            .page();
+    let names = page.sections.iter().find_map(|section| match section {
+        html::Section::Plot(plot) if plot.title == "Latency by pipeline" => {
+            Some(plot.series.iter().map(|it| &*it.name))
+        }
+        _ => None,
+    });
+    assert_eq!(names.unwrap().collect::<Vec<_>>(), ["p99.9", "p99", "p50"]);
 }
 
 #[test]
@@ -354,132 +381,90 @@ fn form_of_json_of_cluster_is_stable() {
     assert_fields(&report, "cluster_fields.txt");
 }
 
-#[test]
-fn sweep_tells_its_knee_and_what_fails_above() {
-    let table = text::sweep_table(&sweep_report());
-    let end: Vec<&str> = table.lines().rev().take(2).collect();
-    assert_eq!(end[1], "knee of pipeline=8: 1000 req/s, p99.9 500.0 us (1 points); measured twice");
-    assert_eq!(end[0], "  fails at 1050 req/s: p99.9 9000.0 us");
-    assert!(table.contains("\nPARTIAL       host died\n"));
-}
-
-#[test]
-fn best_point_is_one_without_errors() {
-    let point = |completed: u64, is_faulty: bool| {
-        let mut point = sweep_report().points.remove(0);
-        point.figures.rate = Some(completed as f64);
-        point.figures.errors = Errors::default();
-        point.figures.errors.unsent = u64::from(is_faulty);
-        point
-    };
-    let points = [point(5, false), point(7, false), point(9, true), point(6, false)];
-    assert_eq!(SweepReport::best_of(&points), Some(1));
-    assert_eq!(SweepReport::best_of(&points[2..3]), None);
-}
-
-/// Texts of one kind.
-fn notes_of(report: &impl Report, kind: NoteKind) -> Vec<String> {
-    let notes = report.notes().into_iter().filter(|it| it.kind == kind);
-    notes.map(|it| it.text).filter(|it| !it.contains("built without optimization")).collect()
+/// The codes of the notes about the machine, and of warnings.
+fn warnings(report: &impl Report) -> Vec<Code> {
+    let notes = report
+        .page()
+        .notes
+        .into_iter()
+        .filter(|it| [NoteKind::Machine, NoteKind::Warning].contains(&it.kind));
+    notes
+        .map(|it| it.code)
+        .filter(|it| ![Code::DebugBuild, Code::MachineQuiet].contains(it))
+        .collect()
 }
 
 #[test]
 fn notes_come_in_order_of_their_weight() {
     let mut report = run_report();
-    report.figures.partial = Some("host died".to_owned());
-    report.figures.latency_stride = 64;
-    let kinds: Vec<NoteKind> = report.notes().iter().map(|it| it.kind).collect();
-    assert!(kinds.is_sorted(), "{kinds:?}");
-    assert_eq!(notes_of(&report, NoteKind::Partial), ["host died"]);
-    let failures = notes_of(&report, NoteKind::Failure);
-    assert!(failures[0].contains("20.0000 % of the requests failed"), "{failures:?}");
-    let all = notes_of(&report, NoteKind::Information).join("\n");
-    for part in ["on one machine", "ticks of 1/", "One request in 64 was timed"] {
-        assert!(all.contains(part), "{part}: {all}");
-    }
-}
-
-#[test]
-fn run_without_a_flaw_has_no_warning() {
-    assert_eq!(notes_of(&run_report(), NoteKind::Warning), Vec::<String>::new());
-}
-
-#[test]
-fn distorted_figures_carry_a_warning() {
-    type Distort = fn(&mut RunReport);
-    let distorted: [(&str, Distort); 6] = [
-        ("were busy nearly all the time", |it| {
-            it.figures.generator.as_mut().unwrap().busy_share = 0.99;
-        }),
-        ("were kept from their CPUs", |it| {
-            it.figures.generator.as_mut().unwrap().starved_share = 0.2;
-        }),
-        ("pinned to the same CPUs", |it| {
-            it.figures.generator.as_mut().unwrap().pinned_cpus = [0].into();
-        }),
-        ("may have shared a CPU", |it| {
-            it.figures.generator.as_mut().unwrap().pinned_cpus.clear();
-        }),
-        ("waited for CPUs that others used", |it| {
-            it.figures.server.as_mut().unwrap().cpus_awaited = Some(0.3);
-        }),
-        ("were due and never sent", |it| it.figures.errors.unsent = 3),
+    report.partial = Some("host died".to_owned());
+    report.row.runs[0].latency_stride = 64;
+    let codes =
+        report.page().notes.into_iter().map(|it| it.code).filter(|it| *it != Code::DebugBuild);
+    let expected = [
+        Code::Partial,
+        Code::TooManyErrors,
+        Code::MachineQuiet,
+        Code::Sampled,
+        Code::CoarseCpuTime,
+        Code::OneMachine,
+        Code::ClosedLoop,
     ];
-    for (words, distort) in distorted {
-        let mut report = run_report();
-        distort(&mut report);
-        let notes = notes_of(&report, NoteKind::Warning);
-        assert_eq!(notes.len(), 1, "{notes:?}");
-        assert!(notes[0].contains(words), "{notes:?}");
+    assert_eq!(codes.collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn each_distortion_has_one_note() {
+    type Distort = fn(&mut Figures);
+    let distorted: [(Code, Distort); 7] = [
+        (Code::GeneratorLimit, |it| it.generator.as_mut().unwrap().busy_share = 0.99),
+        (Code::MachineDisturbed, |it| {
+            it.generator.as_mut().unwrap().starved_share = 0.2;
+            it.server.as_mut().unwrap().cpus_awaited = Some(0.3);
+        }),
+        (Code::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus = [0].into()),
+        (Code::SharedCpus, |it| it.generator.as_mut().unwrap().pinned_cpus.clear()),
+        (Code::RivalBusy, |it| it.rival = Some(Rival { name: "other".to_owned(), cpus_busy: 0.5 })),
+        (Code::Unsent, |it| it.errors.unsent = 3),
+        (Code::MissingKeys, |it| it.missing_keys = 20),
+    ];
+    assert_eq!(warnings(&run_report()), []);
+    for (code, distort) in distorted {
+        let mut report = compare_report(&[1.0; 5]);
+        report.comparison.a.runs.iter_mut().chain(&mut report.comparison.b.runs).for_each(distort);
+        assert_eq!(warnings(&report), [code]);
     }
 }
 
 /// An open loop polls and warns only when it sends late.
 #[test]
 fn open_loop_warns_only_when_late() {
-    let mut report = run_report();
-    report.setting.load.pace = "open";
-    report.figures.generator.as_mut().unwrap().busy_share = 1.0;
-    assert_eq!(notes_of(&report, NoteKind::Warning), Vec::<String>::new());
-    let latency = report.figures.latency.clone().unwrap();
-    report.figures.send_delay = Some(LatencySummary { p90_us: 150.0, ..latency });
-    let notes = notes_of(&report, NoteKind::Warning);
-    assert!(notes[0].contains("sent late"), "{notes:?}");
+    for (p90_us, expected) in [(50.0, &[][..]), (150.0, &[Code::GeneratorLimit])] {
+        let mut report = run_report();
+        let run = &mut report.row.runs[0];
+        run.generator.as_mut().unwrap().busy_share = 1.0;
+        run.send_delay = Some(LatencySummary { p90_us, ..run.latency.clone().unwrap() });
+        assert_eq!(warnings(&report), expected);
+    }
 }
 
 #[test]
 fn missing_keys_are_reported_with_their_cause() {
     let mut report = run_report();
-    report.figures.missing_keys = 20;
-    assert!(notes_of(&report, NoteKind::Warning)[0].contains("although all were loaded"));
-    report.preparation = Preparation::default();
-    let notes = notes_of(&report, NoteKind::Warning);
-    assert!(notes[0].ends_with("Was --load left out? (25.00 % of requests)"), "{notes:?}");
-    report.setting.workload.ttl_seconds = Some((1.0, 2.0));
-    assert_eq!(notes_of(&report, NoteKind::Warning), Vec::<String>::new());
-    assert!(notes_of(&report, NoteKind::Information).iter().any(|it| it.contains("keys expire")));
+    report.row.runs[0].missing_keys = 20;
+    assert!(terminal(&report).contains("although all were loaded"));
+    report.row.preparation = Preparation::default();
+    assert!(terminal(&report).contains("Was --load left out?"));
+    report.setting.workload.mix[0].operation = "del".to_owned();
+    assert_eq!(warnings(&report), []);
 }
 
-#[test]
-fn repeated_notes_are_merged() {
-    let mut report = compare_report(5);
-    for run in report.comparison.a.iter_mut().chain(report.comparison.b.first_mut()) {
-        run.generator.as_mut().unwrap().busy_share = 0.99;
-    }
-    let notes = notes_of(&report, NoteKind::Warning);
-    assert_eq!(notes.len(), 1, "{notes:?}");
-    let end = "(A 1: 99 % busy; A 2: 99 % busy; A 3: 99 % busy; A 4: 99 % busy; and 2 more)";
-    assert!(notes[0].ends_with(end), "{notes:?}");
-}
-
-/// No line but the command and the errors is wider than a terminal.
+/// No line but the command is wider than a terminal.
 #[test]
 fn report_fits_the_terminal() {
-    let mut report = compare_report(5);
+    let mut report = compare_report(&[1.0; 5]);
     report.setting.workload.distribution = "a distribution with many words ".repeat(8);
-    for table in [text::comparison_table(&report), text::sweep_table(&sweep_report())] {
-        for line in table.lines() {
-            assert!(line.len() <= 110, "{}: {line}", line.len());
-        }
+    for line in (terminal(&report) + &terminal(&capacity_report())).lines() {
+        assert!(line.len() <= 110, "{}: {line}", line.len());
     }
 }

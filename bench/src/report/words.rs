@@ -1,323 +1,185 @@
-//! Facts and figures in words, the same for a terminal and a page.
+//! Facts in words.
 
 use std::collections::BTreeSet;
 
-use super::{
-    ClusterReport, Figures, KneeReport, KnobReport, OperationShare, Setting, SweepReport,
-    WorkloadReport,
-};
+use super::units::{bytes, count, digits, or_absent, percent, time};
+use super::{Figures, KnobReport, OperationShare, Setting, WorkloadReport};
 use crate::record::Errors;
 use crate::server::Values;
-use crate::sweep::knee::{End, Point, Reason};
 use crate::target::Preparation;
-
-/// Stands for a figure that was not measured.
-pub(super) const ABSENT: &str = "-";
 
 /// The name and the value of a fact.
 pub(super) type Fact = (String, String);
 
-fn fact(name: &str, text: String) -> Fact {
-    (name.to_owned(), text)
+pub(super) fn fact(name: &str, text: impl Into<String>) -> Fact {
+    (name.to_owned(), text.into())
 }
 
-/// Facts about the machine and the load. The command and the date are separate.
-pub(super) fn setting(setting: &Setting) -> Vec<Fact> {
-    let Setting { machine, workload, load, .. } = setting;
-    let machine = format!(
-        "{}, {} CPUs, Linux {}, load average {}",
-        machine.cpu_model, machine.cpu_count, machine.kernel, machine.load_average
-    );
-    let pace = match (load.offered_rate, load.arrivals) {
-        (Some(rate), Some(arrivals)) => format!("open loop, {rate} req/s, {arrivals} arrivals"),
-        _ => "closed loop".to_owned(),
-    };
-    let part = |before: &str, number: Option<usize>, after: &str| {
-        number.map(|it| format!(", {before}{it}{after}")).unwrap_or_default()
-    };
-    let load = format!(
-        "{pace}{}{}{}{}{}; warm-up {} s",
-        part("", load.connections, " connections"),
-        part("pipeline ", load.pipeline, ""),
-        part("", load.threads, " load threads"),
-        load.calls.map(|it| format!(", {it} calls")).unwrap_or_default(),
-        part("in-core batches of ", load.batch, ""),
-        load.warmup_seconds
-    );
-    vec![fact("machine", machine), fact("workload", workload_words(workload)), fact("load", load)]
+/// A number with its noun: `1 thread`, `2 threads`.
+pub(super) fn counted(number: usize, noun: &str) -> String {
+    format!("{} {noun}{}", count(number as u64), if number == 1 { "" } else { "s" })
 }
 
-fn workload_words(workload: &WorkloadReport) -> String {
+/// Facts about the load and the machine.
+pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
+    let Setting { machine, workload, load, date, .. } = setting;
+    let host = format!(
+        "{}, {}, Linux {}, load average {} at {date}",
+        machine.cpu_model,
+        counted(machine.cpu_count, "CPU"),
+        machine.kernel,
+        machine.load_average
+    );
+    let parts = [
+        Some(format!("{} loop", load.pace)),
+        load.offered_rate.map(|it| format!("{} req/s", digits(it))),
+        load.arrivals.map(|it| format!("{it} arrivals")),
+        load.connections.map(|it| counted(it, "connection")),
+        load.pipeline.map(|it| format!("pipeline {it}")),
+        load.threads.map(|it| counted(it, "load thread")),
+        (load.agents > 0).then(|| format!("on each of {}", counted(load.agents, "agent"))),
+        load.calls.map(|it| format!("{it} calls")),
+        load.batch.map(|it| format!("in-core batches of {it}")),
+        load.duration_seconds.map(|it| format!("runs of {it} s")),
+        Some(format!("warm-up {} s", load.warmup_seconds)),
+    ];
+    let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let origin = workload.origin.iter().map(|it| fact("taken from", it));
+    [fact("workload", workload_words(workload, knobs))]
+        .into_iter()
+        .chain(origin)
+        .chain([fact("load", load), fact("host", host)])
+        .collect()
+}
+
+fn workload_words(workload: &WorkloadReport, knobs: &[KnobReport]) -> String {
     let share = |it: &OperationShare| {
         let command = it.command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
-        format!("{:.4} % {}{command}", it.share * 100.0, it.operation)
+        format!("{} {}{command}", percent(it.share), it.operation)
     };
-    let mix: Vec<String> = workload.mix.iter().map(share).collect();
     let name = workload.name.map(|it| format!("{it}: ")).unwrap_or_default();
-    let rows = workload.scan_rows.map(|it| format!("; scans of {} to {} rows", it.0, it.1));
-    let life = workload.ttl_seconds.map(|it| format!("; written for {} to {} s", it.0, it.1));
-    format!(
-        "{name}{}{}; {} keys of {} B, {}; {}values of {} B{}; seed {}",
-        mix.join(", "),
-        rows.unwrap_or_default(),
-        workload.keys,
-        workload.key_bytes,
-        workload.distribution,
-        if workload.distinct { "distinct " } else { "" },
-        workload.value_bytes,
-        life.unwrap_or_default(),
-        workload.seed
-    )
+    let is_fixed = |knob: &str| !workload.is_replayed && knobs.iter().all(|it| it.name != knob);
+    let keys =
+        if is_fixed("keys") { format!("{} keys", count(workload.keys)) } else { "keys".to_owned() };
+    let distinct = if workload.distinct { "distinct " } else { "" };
+    let parts = [
+        Some(name + &workload.mix.iter().map(share).collect::<Vec<_>>().join(", ")),
+        workload.scan_rows.map(|it| format!("scans of {} to {} rows", it.0, it.1)),
+        (!workload.is_replayed)
+            .then(|| format!("{keys} of {} B, {}", workload.key_bytes, workload.distribution)),
+        is_fixed("value-size").then(|| format!("{distinct}values of {} B", workload.value_bytes)),
+        workload.ttl_seconds.map(|it| format!("written for {} to {} s", it.0, it.1)),
+        Some(format!("seed {}", workload.seed)),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// Facts about the preparation; `side` precedes each name.
-pub(super) fn preparation(side: &str, preparation: &Preparation) -> Vec<Fact> {
+/// A target: its address, what was loaded, and where it ran.
+pub(super) fn target(
+    name: &str,
+    address: &str,
+    preparation: &Preparation,
+    run: Option<&Figures>,
+) -> Fact {
+    let parts = [
+        Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
+        preparation
+            .primaries
+            .map(|it| format!("a cluster of {it} primaries, followed by their slots")),
+        preparation
+            .loading
+            .as_ref()
+            .map(|it| format!("{} keys loaded in {}", count(it.keys), time(it.seconds * 1e6))),
+        run.and_then(|it| it.server.as_ref())
+            .map(|it| format!("process {}, {}", list(&it.process_ids), pinned(&it.pinned_cpus))),
+        run.and_then(|it| it.generator.as_ref())
+            .map(|it| format!("load {}", pinned(&it.pinned_cpus))),
+    ];
+    fact("target", parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
+}
+
+/// What was asked about the memory of a target.
+pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
     let mut facts = Vec::new();
-    let mut add = |name: &str, text| facts.push((format!("{side}{name}"), text));
-    if let Some(loading) = &preparation.loading {
-        let text = format!(
-            "{} keys in {:.2} s, {:.0} req/s; {}",
-            loading.keys,
-            loading.seconds,
-            loading.rate,
-            errors(&loading.errors)
+    if let Some(memory) = preparation.loading.as_ref().and_then(|it| it.memory.as_ref()) {
+        let overhead = memory.overhead_bytes_per_key.map_or_else(
+            || "overhead not told: the target was not empty".to_owned(),
+            |it| format!("{} B overhead per key", digits(it)),
         );
-        add("loaded", text);
-        if let Some(memory) = &loading.memory {
-            let overhead = memory.overhead_bytes_per_key.map_or_else(
-                || "overhead not told: the target was not empty".to_owned(),
-                |it| format!("{it:.1} B overhead per key"),
-            );
-            let text = format!(
-                "resident {} B before loading, {} B after; payload {} B, {overhead}",
-                memory.resident_bytes_before, memory.resident_bytes_after, memory.payload_bytes
-            );
-            add("memory", text);
-        }
-        if let Some(growth) = &loading.growth {
-            let text = format!(
-                "longest single write {} us; p50 {}, p99 {}, p99.99 {} us",
-                micros(Some(growth.max_us)),
-                micros(Some(growth.p50_us)),
-                micros(Some(growth.p99_us)),
-                micros(Some(growth.p99_99_us))
-            );
-            add("growth", text);
-        }
-    }
-    if let Some(idle) = &preparation.idle_connections {
-        let bytes = idle.bytes_per_connection.map_or_else(
-            || "memory cannot be told".to_owned(),
-            |it| format!("{it:.0} B resident for each"),
-        );
-        add("idle", format!("{} connections, {bytes}", idle.connections));
-    }
-    facts
-}
-
-/// A fact about the cluster.
-pub(super) fn cluster(report: &ClusterReport) -> Vec<Fact> {
-    let text = format!(
-        "{} nodes, {} copies of each key, consistency {}; {}",
-        report.nodes,
-        report.replicas,
-        report.consistency.as_deref().unwrap_or("as configured"),
-        report.target
-    );
-    vec![fact("cluster", text)]
-}
-
-/// Facts about the knobs of a sweep, and about its search.
-pub(super) fn sweep(report: &SweepReport) -> Vec<Fact> {
-    let knob = |it: &KnobReport| {
-        fact("knob", format!("{}: {}, each in turn", it.name, it.values.join(", ")))
-    };
-    let mut facts: Vec<Fact> = report.knobs.iter().map(knob).collect();
-    if let Some(bound) = report.knee_bound_us {
-        let bound = micros(Some(bound));
-        let text = format!("searched from there on: p99.9 of at most {bound} us");
-        facts.push(fact("knee", text));
-    }
-    facts
-}
-
-/// The results of a sweep: the best point, or each of its knees.
-pub(super) fn findings(report: &SweepReport) -> Vec<String> {
-    let mut lines = Vec::new();
-    if let Some(best) = report.best.filter(|_| report.knee_bound_us.is_none()) {
-        let point = &report.points[best];
-        lines.push(format!(
-            "best          point {}: {} at {} req/s without errors",
-            best + 1,
-            knobs(&point.knobs),
-            number(point.figures.rate, 0)
+        let [before, after, payload] =
+            [memory.resident_bytes_before, memory.resident_bytes_after, memory.payload_bytes]
+                .map(bytes);
+        facts.push(fact(
+            "memory",
+            format!(
+                "resident {before} before loading, {after} after; payload {payload}, {overhead}"
+            ),
         ));
     }
-    lines.extend(report.knees.iter().map(|it| knee(it).join("\n")));
-    lines
-}
-
-fn knee(report: &KneeReport) -> Vec<String> {
-    let outcome = &report.outcome;
-    let measured = format!("{} points", report.points);
-    let of = if report.knobs.is_empty() {
-        String::new()
-    } else {
-        format!(" of {}", knobs(&report.knobs))
-    };
-    let end = end(outcome.end);
-    let mut lines = vec![match &outcome.knee {
-        Some(point) => format!(
-            "knee{of}: {:.0} req/s, p99.9 {} us ({measured}); {end}",
-            point.offered,
-            micros(point.p99_9_us)
-        ),
-        None => format!("knee{of}: none ({measured}); {end}"),
-    }];
-    if let Some((point, why)) = outcome.failing.as_ref().zip(outcome.reason.as_ref()) {
-        lines.push(format!("  fails at {:.0} req/s: {}", point.offered, reason(point, why)));
-        if let Some(limit) = &point.generator_limit {
-            lines.push(format!("  the generator there: {limit}"));
-        }
+    if let Some(growth) = preparation.loading.as_ref().and_then(|it| it.growth.as_ref()) {
+        let [max, p50, p99, p99_99] =
+            [growth.max_us, growth.p50_us, growth.p99_us, growth.p99_99_us].map(time);
+        facts.push(fact(
+            "growth",
+            format!("longest single write {max}; p50 {p50}, p99 {p99}, p99.99 {p99_99}"),
+        ));
     }
-    lines
-}
-
-fn end(end: End) -> &'static str {
-    match end {
-        End::Found => "measured twice",
-        End::NonePasses => "no rate passes",
-        End::GeneratorLimit => "LIMITED BY THE GENERATOR: at least this",
-        End::NoneFails => "no rate fails: at least this",
-        End::Unsettled => "UNSETTLED: too much noise",
-        End::Interrupted => "PARTIAL: the search did not end",
-    }
-}
-
-fn reason(point: &Point, reason: &Reason) -> String {
-    match reason {
-        Reason::EndedEarly => point.partial.clone().unwrap_or_else(|| "it ended early".to_owned()),
-        Reason::Errors => format!("{} requests failed", point.failed),
-        Reason::Unsent => format!("{} requests were due and not sent", point.unsent),
-        Reason::Rate => format!("{:.0} req/s were achieved", point.achieved),
-        Reason::Latency => format!("p99.9 {} us", micros(point.p99_9_us)),
-    }
-}
-
-/// The rate, and the errors beside it.
-pub(super) fn rate(figures: &Figures) -> Vec<Fact> {
-    let text = format!(
-        "{} req/s ({} requests in {:.3} s); {}",
-        number(figures.rate, 0),
-        figures.requests,
-        figures.seconds,
-        errors(&figures.errors)
-    );
-    let mut facts = vec![fact("rate", text)];
-    if let Some(reply) = &figures.errors.first_error_reply {
-        facts.push(fact("first error", reply.clone()));
-    }
-    facts
-}
-
-/// The cost for server and generator, and their CPUs.
-pub(super) fn costs(figures: &Figures) -> Vec<Fact> {
-    let mut facts = Vec::new();
-    if let Some(rate) = figures.rate_per_core {
-        let text = format!(
-            "{rate:.0} req/s per core; {} cores, on CPU {}",
-            figures.engine_cpus.len(),
-            list(&figures.engine_cpus)
+    if let Some(idle) = &preparation.idle_connections {
+        let each = idle.bytes_per_connection.map_or_else(
+            || "memory cannot be told".to_owned(),
+            |it| format!("{} B resident for each", digits(it)),
         );
-        facts.push(fact("engine", text));
+        facts.push(fact("idle", format!("{}, {each}", counted(idle.connections, "connection"))));
     }
-    if let Some(server) = &figures.server {
-        let name = if server.includes_callers { "process CPU" } else { "server CPU" };
+    facts
+}
+
+/// The requests of a run, and their cost for server and generator.
+pub(super) fn costs(run: &Figures) -> Vec<Fact> {
+    let mut facts =
+        vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
+    if let Some(rate) = run.rate_per_core {
+        facts.push(fact(
+            "engine",
+            format!("{} req/s per core, on CPU {}", digits(rate), list(&run.engine_cpus)),
+        ));
+    }
+    if let Some(server) = &run.server {
+        let [all, user, system] =
+            [server.cpu_us_per_request, server.user_us_per_request, server.system_us_per_request]
+                .map(|it| or_absent(it, time));
         let text = format!(
-            "{} us/req (user {}, system {}), {} CPUs busy, {} awaited; process {}, {}",
-            number(server.cpu_us_per_request, 3),
-            number(server.user_us_per_request, 3),
-            number(server.system_us_per_request, 3),
-            number(server.cpus_busy, 2),
-            number(server.cpus_awaited, 2),
-            list(&server.process_ids),
-            pinned(&server.pinned_cpus)
+            "{all} a request (user {user}, system {system}), {} CPUs busy",
+            or_absent(server.cpus_busy, digits)
         );
-        facts.push(fact(name, text));
+        facts.push(fact(if server.includes_callers { "process CPU" } else { "server CPU" }, text));
     }
-    facts.extend(generator(figures));
-    facts
-}
-
-fn generator(figures: &Figures) -> Option<Fact> {
-    let generator = figures.generator.as_ref()?;
-    let text = format!(
-        "{:.0} % busy, {:.0} % starved; {} threads, {}",
-        generator.busy_share * 100.0,
-        generator.starved_share * 100.0,
-        generator.threads,
-        pinned(&generator.pinned_cpus)
+    facts.extend(
+        run.generator
+            .iter()
+            .map(|it| fact("generator", format!("{:.0} % busy", it.busy_share * 100.0))),
     );
-    Some(fact("generator", text))
-}
-
-/// The CPUs of generator and server, if they are the same for several runs.
-pub(super) fn places(side: &str, figures: &Figures) -> Vec<Fact> {
-    let mut facts = Vec::new();
-    if let Some(server) = &figures.server {
-        let ids = list(&server.process_ids);
-        let text = format!("process {ids}, {}", pinned(&server.pinned_cpus));
-        facts.push((format!("{side}server"), text));
-    }
-    if let Some(generator) = &figures.generator {
-        let text = format!("{} threads, {}", generator.threads, pinned(&generator.pinned_cpus));
-        facts.push((format!("{side}generator"), text));
-    }
     facts
 }
 
-/// All kinds of errors, including those that did not occur: that no request failed is a result too.
-pub(super) fn errors(errors: &Errors) -> String {
-    let Errors { error_replies, lost_connections, unanswered, unsent, .. } = errors;
-    if *errors == Errors::default() {
-        return "no errors".to_owned();
-    }
-    format!(
-        "ERRORS: {error_replies} error replies, {lost_connections} lost connections, {unanswered} unanswered, {unsent} unsent"
-    )
-}
-
-/// A shorter form for the end of a row, with only the kinds that occurred.
-pub(super) fn errors_in_short(errors: &Errors) -> String {
-    let Errors { error_replies, lost_connections, unanswered, unsent, .. } = errors;
+/// The errors of some runs: the kinds that occurred, or `none`.
+pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a Figures>) -> String {
+    let mut sum = Errors::default();
+    runs.into_iter().for_each(|it| sum.add(&it.errors));
     let kinds = [
-        (error_replies, "refused"),
-        (lost_connections, "lost connections"),
-        (unanswered, "unanswered"),
-        (unsent, "unsent"),
+        (sum.error_replies, "refused"),
+        (sum.lost_connections, "lost connections"),
+        (sum.unanswered, "unanswered"),
+        (sum.unsent, "unsent"),
     ];
     let found: Vec<String> =
-        kinds.iter().filter(|it| *it.0 > 0).map(|it| format!("{} {}", it.0, it.1)).collect();
+        kinds.iter().filter(|it| it.0 > 0).map(|it| format!("{} {}", count(it.0), it.1)).collect();
     if found.is_empty() { "none".to_owned() } else { found.join(", ") }
 }
 
 /// Values of knobs, as in `pipeline=8 threads=2`.
-pub(super) fn knobs(values: &Values) -> String {
+pub(crate) fn knobs(values: &Values) -> String {
     values.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
-}
-
-/// Microseconds, with about as many digits as are measured.
-pub(super) fn micros(figure: Option<f64>) -> String {
-    number(figure, if figure.is_some_and(|it| it < 10.0) { 3 } else { 1 })
-}
-
-pub(super) fn number(figure: Option<f64>, digits: usize) -> String {
-    // The sum of an empty list is a negative zero, which is converted to zero.
-    figure.map_or_else(|| ABSENT.to_owned(), |it| format!("{:.digits$}", it + 0.0))
-}
-
-pub(super) fn percent(share: Option<f64>) -> String {
-    share.map_or_else(|| ABSENT.to_owned(), |it| format!("{:.0} %", it * 100.0))
 }
 
 pub(super) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {

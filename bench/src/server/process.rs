@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 use super::{Error, orphans};
+use crate::options::{join, without_passwords};
 
 /// Time for a server to end by itself.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,8 +52,7 @@ impl Process {
     ///
     /// When it cannot be started. Nothing runs then.
     pub fn start(words: &[String], output: PathBuf, cpus: &BTreeSet<usize>) -> Result<Self, Error> {
-        let line = shlex::try_join(words.iter().map(String::as_str));
-        let command = line.unwrap_or_else(|_| words.join(" "));
+        let command = join(&without_passwords(words));
         let prepare = |source| Error::Prepare { context: output.display().to_string(), source };
         let out = File::create(&output).map_err(prepare)?;
         let error = out.try_clone().map_err(prepare)?;
@@ -106,6 +106,8 @@ impl Process {
         if !self.is_asked {
             self.is_asked = true;
             self.signal(Signal::TERM);
+            // It may stand still.
+            self.signal(Signal::CONT);
         }
     }
 

@@ -17,6 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gridkv_net::free_address;
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{CommandTemplate, Error, Process, TargetTemplate, Values};
@@ -27,6 +28,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time limit for a server to accept a connection, or to answer it, before the next attempt.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time for processes that have stood still to hear from each other again.
+const REUNION: Duration = Duration::from_millis(500);
 
 /// A target and the commands that serve it; without commands the target must exist already.
 #[derive(Clone, Debug)]
@@ -60,6 +64,12 @@ impl Side {
             _ => {}
         }
         Ok(Self { target: target.clone(), commands: commands.to_vec() })
+    }
+
+    /// The program of its first command; `None` if the target exists already.
+    #[must_use]
+    pub fn program(&self) -> Option<&str> {
+        self.commands.first().map(CommandTemplate::program)
     }
 
     /// The placeholders in its commands.
@@ -126,6 +136,16 @@ impl Side {
     }
 }
 
+impl std::fmt::Display for Side {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.target {
+            TargetTemplate::Auto => f.write_str(TargetTemplate::AUTO),
+            TargetTemplate::Plain(name) => name.fmt(f),
+            TargetTemplate::Text(text) => f.write_str(&crate::options::without_password(text)),
+        }
+    }
+}
+
 /// A side whose placeholders are filled in.
 #[derive(Debug)]
 pub struct Layout {
@@ -157,7 +177,8 @@ impl Layout {
     /// When a process cannot be started, ends, or does not serve in time. None is left then.
     pub fn start(self) -> Result<Running, Error> {
         let Self { target, values, servers, directory, .. } = self;
-        let mut running = Running { target, values, servers, processes: Vec::new(), directory };
+        let mut running =
+            Running { target, values, servers, processes: Vec::new(), is_paused: false, directory };
         let Some(directory) = &running.directory else { return Ok(running) };
         let cpus = self.options.server_cpus.as_ref().map(|it| it.0.clone()).unwrap_or_default();
         for (index, server) in running.servers.iter().enumerate() {
@@ -176,6 +197,7 @@ pub struct Running {
     values: Values,
     servers: Vec<Server>,
     processes: Vec<Process>,
+    is_paused: bool,
     directory: Option<TempDir>,
 }
 
@@ -184,6 +206,23 @@ impl Running {
     #[must_use]
     pub fn target(&self) -> &TargetName {
         &self.target
+    }
+
+    /// Lets its processes stand still, so that they take nothing from another side.
+    pub fn pause(&mut self) {
+        if !std::mem::replace(&mut self.is_paused, true) {
+            self.processes.iter_mut().for_each(|it| it.send(Signal::STOP));
+        }
+    }
+
+    /// Lets its processes go on.
+    pub fn resume(&mut self) {
+        if std::mem::take(&mut self.is_paused) {
+            self.processes.iter_mut().for_each(|it| it.send(Signal::CONT));
+            if self.processes.len() > 1 {
+                thread::sleep(REUNION);
+            }
+        }
     }
 
     /// A description of how one of its processes has ended, if one has.

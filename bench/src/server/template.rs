@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use super::{Error, Values};
-use crate::options::TargetName;
+use crate::options::{TargetName, without_password, without_passwords};
 
 /// A command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,31 @@ pub struct CommandTemplate {
 }
 
 impl CommandTemplate {
+    /// The command with these words, of which the first is a program.
+    #[must_use]
+    pub fn new(words: Vec<String>) -> Self {
+        assert!(!words.is_empty());
+        Self { words }
+    }
+
+    /// Its words.
+    #[must_use]
+    pub fn words(&self) -> &[String] {
+        &self.words
+    }
+
+    /// The name of the program, without its directory and without programs that only prepare its start.
+    #[must_use]
+    pub fn program(&self) -> &str {
+        let is_wrapping = |word: &str| {
+            ["env", "nice", "numactl", "taskset"].contains(&word)
+                || word.contains('=')
+                || word.starts_with(|it: char| it == '-' || it.is_ascii_digit())
+        };
+        let word = self.words.iter().find(|it| !is_wrapping(it)).unwrap_or(&self.words[0]);
+        word.rsplit('/').next().unwrap_or(word)
+    }
+
     /// The placeholders in it.
     #[must_use]
     pub fn placeholders(&self) -> BTreeSet<String> {
@@ -76,7 +101,7 @@ impl TargetTemplate {
             return Ok(target.clone());
         }
         let text = fill(self.text(), values)?;
-        text.parse().map_err(|why| Error::Target { text, why })
+        text.parse().map_err(|why| Error::Target { text: without_password(&text), why })
     }
 
     fn text(&self) -> &str {
@@ -144,7 +169,7 @@ fn fill(text: &str, values: &Values) -> Result<String, Error> {
         filled.push_str(match part {
             Part::Plain(text) => text,
             Part::Placeholder(name) => values.get(name).ok_or_else(|| Error::Placeholder {
-                text: text.to_owned(),
+                text: without_passwords(&[text.to_owned()]).concat(),
                 name: name.to_owned(),
                 known: known(values),
             })?,

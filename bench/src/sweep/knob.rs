@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use clap::Parser;
-
 use crate::options::{CallStyle, EngineSetting, MeasureOptions, TargetName};
 
 /// The knobs that change the client.
@@ -43,23 +41,23 @@ pub(super) fn check(
         "durability" if !keeps_files => "needs an --engine storage= that keeps files",
         "consistency" if !is_resp => "needs a server that speaks RESP",
         "cores" | "durability" | "consistency" => return Ok(()),
-        name if CLIENT_KNOBS.contains(&name) => return Ok(()),
+        name if CLIENT_KNOBS.contains(&name) || (!is_resp && is_engine_option(name)) => {
+            return Ok(());
+        }
         _ => {
             let known = CLIENT_KNOBS.join(", ");
             return Err(format!(
-                "unknown knob {name}: known are {known}, cores, durability, consistency, and the \
-                 placeholders of a command"
+                "unknown knob {name}: known are {known}, cores, durability, consistency, the \
+                 placeholders of a command, and the options of an engine in this process"
             ));
         }
     };
     Err(format!("--knob {name} has no effect on {target}: it {lacks}"))
 }
 
-/// The options of the client, to read one of them as the command line does.
-#[derive(Parser)]
-struct ClientOptions {
-    #[command(flatten)]
-    measure: MeasureOptions,
+/// Whether the engine has an option of this name.
+fn is_engine_option(name: &str) -> bool {
+    gridkv::OPTIONS.iter().any(|it| it.name == name)
 }
 
 /// Applies a knob's value to the options for loading the target, if it affects these.
@@ -67,8 +65,8 @@ struct ClientOptions {
 /// # Errors
 ///
 /// A sentence, if the value is not allowed.
-pub(super) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Result<(), String> {
-    if name == "durability" {
+pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Result<(), String> {
+    if is_engine_option(name) && name != "cores" {
         let setting = EngineSetting { name: name.to_owned(), value: value.to_owned() };
         measure.engine.settings.retain(|it| it.name != name);
         measure.engine.settings.push(setting);
@@ -76,13 +74,8 @@ pub(super) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
     if !CLIENT_KNOBS.contains(&name) && name != "cores" {
         return Ok(());
     }
-    let argument = format!("--{name}={value}");
-    let read = ClientOptions::try_parse_from(["knob", &argument]).map_err(|error| {
-        let text = error.to_string();
-        let line = text.lines().next().unwrap_or_default();
-        format!("--knob {name}: {}", line.trim_start_matches("error: "))
-    })?;
-    let read = read.measure;
+    let read = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
+    let read = read.map_err(|why| format!("--knob {name}: {why}"))?;
     match name {
         "pipeline" => measure.pipeline = read.pipeline,
         "connections" => measure.connections = read.connections,
@@ -97,7 +90,7 @@ pub(super) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
 }
 
 /// The target with a level of consistency.
-pub(super) fn with_consistency(target: TargetName, level: &str) -> TargetName {
+pub(crate) fn with_consistency(target: TargetName, level: &str) -> TargetName {
     let TargetName::Remote(text) = target else { return target };
     let (address, query) = text.split_once('?').unwrap_or((&text, ""));
     let others = query.split('&').filter(|it| !it.is_empty() && !it.starts_with("consistency="));
@@ -172,6 +165,7 @@ mod tests {
             ("threads", &embedded, ""),
             ("keys", &in_core, ""),
             ("cores", &in_core, ""),
+            ("idle", &embedded, ""),
             ("durability", &embedded, "--engine storage=file"),
             ("consistency", &server, ""),
         ] {

@@ -1,67 +1,47 @@
-//! One target, measured with many values of one or two knobs.
+//! Many contenders in rounds: one target with the values of one or two knobs, or the capacities of several targets.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`list`] | a knob and its values, from the command line |
 //! | `knob` | applies the value of a knob |
-//! | [`knee`] | the search for the highest rate at which a target answers in time |
 //!
-//! # Invariants
-//!
-//! - All errors of the options are reported before a server is started.
-//! - A running server is only restarted when a knob in its command line changes. With `--load`,
-//!   keys are only written again after that, or when the keys themselves change.
+//! All errors of the options are reported before a server is started.
 
-pub mod knee;
-mod knob;
+pub(crate) mod knob;
 pub mod list;
-
-use std::time::Duration;
 
 pub use list::{Knob, POINTS_MAX};
 
-use crate::interrupt;
-use crate::options::{MeasureOptions, SweepOptions, TargetName};
-use crate::report::{Figures, KneeReport, KnobReport, PointReport, Setting, SweepReport};
-use crate::server::{Running, Side, Values};
-use crate::target;
-use crate::workload::Workload;
-use knee::{Knee, Point};
+use crate::arena::{Arena, Contender};
+use crate::compare::{self, arena_of};
+use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
+use crate::report::{KnobReport, Setting, SweepReport};
+use crate::rounds::{Row, Turn, best, complete_curves, take_round};
+use crate::server::{Side, TargetTemplate, Values};
+use crate::text;
 
-/// A generator that has no CPU for more than this share of its time adds latencies of its own.
-const STARVED_SHARE_MAX: f64 = 0.05;
-
-/// A generator is at its limit if it is busy for at least this share of its time and still sends
-/// late.
-const BUSY_SHARE_MAX: f64 = 0.95;
-
-struct Combination {
-    knobs: Values,
+/// Contenders that can be measured.
+pub struct Plan {
+    arena: Arena,
+    /// The kind of each one's target.
+    targets: Vec<TargetName>,
     measure: MeasureOptions,
-    workload: Workload,
+    knobs: Vec<Knob>,
+    turn: Turn,
+    round_count: u32,
 }
 
-/// A sweep that can be run.
-pub struct Plan<'a> {
-    options: &'a SweepOptions,
-    side: Side,
-    target: TargetName,
-    combinations: Vec<Combination>,
-}
-
-impl<'a> Plan<'a> {
-    /// The sweep that `options` describe.
+impl Plan {
+    /// What `sweep` measures.
     ///
     /// # Errors
     ///
-    /// A sentence, if they do not describe a sweep.
-    pub fn new(options: &'a SweepOptions) -> Result<Self, String> {
+    /// A sentence, if the options do not describe a sweep.
+    pub fn of_sweep(options: &SweepOptions) -> Result<Self, String> {
         options.check()?;
-        let side = Side::new(&options.target, &options.commands, "", "--cmd");
-        let side = side.map_err(|error| error.to_string())?;
+        let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
         let combined = combine(&options.knobs);
-        let layout = side.layout(&combined[0], &options.server).map_err(|it| it.to_string())?;
-        let target = layout.target().clone();
+        let target = side.layout(&combined[0], &options.server).map_err(text)?.target().clone();
         let mut placeholders = side.command_placeholders();
         placeholders.extend(side.target_placeholders());
         for Knob { name, .. } in &options.knobs {
@@ -70,168 +50,92 @@ impl<'a> Plan<'a> {
             }
             knob::check(name, &target, &options.measure, &placeholders)?;
         }
-        if options.knee.is_some() && target == TargetName::InCore {
-            return Err(format!("{target} has no open loop, and so no knee"));
-        }
-        let mut combinations = Vec::with_capacity(combined.len());
+        let (mut arena, mut targets) = (Arena::new(&options.server), Vec::new());
         for knobs in combined {
             let mut measure = options.measure.clone();
-            for (name, value) in &knobs {
-                knob::apply(name, value, &mut measure)?;
-            }
-            measure.check(&target)?;
-            let workload = measure.workload.workload()?;
-            combinations.push(Combination { knobs, measure, workload });
+            knobs.iter().try_for_each(|(name, value)| knob::apply(name, value, &mut measure))?;
+            let name = (!knobs.is_empty()).then(|| crate::report::words::knobs(&knobs));
+            targets.push(
+                arena.add(Contender { name, side: side.clone(), group: 0, knobs, measure })?.1,
+            );
         }
-        Ok(Self { options, side, target, combinations })
+        let turn = options.knee.turn(&options.search, false)?;
+        Ok(Self {
+            knobs: options.knobs.clone(),
+            ..Self::new((arena, targets), &options.measure, turn, options.rounds)?
+        })
     }
 
-    /// The target of the first combination.
-    #[must_use]
-    pub fn target(&self) -> &TargetName {
-        &self.target
+    /// What `capacity` measures.
+    ///
+    /// # Errors
+    ///
+    /// As [`Plan::of_sweep`].
+    pub fn of_capacity(options: &CapacityOptions) -> Result<Self, String> {
+        let existing = options
+            .targets
+            .iter()
+            .map(|it| Side::new(&TargetTemplate::Plain(it.clone()), &[], "", "--cmd"));
+        let started =
+            options.commands.chunks(1).map(|it| Side::new(&TargetTemplate::Auto, it, "", "--cmd"));
+        let sides: Vec<Side> = existing.chain(started).collect::<Result<_, _>>().map_err(text)?;
+        let names = options.names.iter().cloned().map(Some).chain(std::iter::repeat(None));
+        let measure = MeasureOptions { load: !options.no_load, ..options.measure.clone() };
+        let arena = arena_of(sides.into_iter().zip(names).collect(), &options.server, &measure)?;
+        Self::new(arena, &measure, options.search.turn()?, options.rounds)
     }
 
-    /// Measures all combinations. Ends early when the target fails, or the user ends the program.
+    /// What `compare --knee` measures.
+    ///
+    /// # Errors
+    ///
+    /// As [`Plan::of_sweep`].
+    pub fn of_knees(options: &CompareOptions) -> Result<Self, String> {
+        let arena = arena_of(compare::sides(options)?, &options.server, &options.measure)?;
+        Self::new(arena, &options.measure, options.knee.turn(&options.search, true)?, options.pairs)
+    }
+
+    fn new(
+        (arena, targets): (Arena, Vec<TargetName>),
+        measure: &MeasureOptions,
+        turn: Turn,
+        round_count: u32,
+    ) -> Result<Self, String> {
+        if turn.search.is_some() {
+            targets.iter().try_for_each(|it| measure.check_search(it))?;
+        }
+        Ok(Self { arena, targets, measure: measure.clone(), knobs: Vec::new(), turn, round_count })
+    }
+
+    /// Measures all contenders. Ends early when one fails under way, or the user ends the program.
     ///
     /// # Errors
     ///
     /// A sentence, if that happens before there is anything to report.
-    pub fn run(&self, setting: Setting) -> Result<SweepReport, String> {
-        let mut runner = Runner { plan: self, running: None, loaded: None, points: Vec::new() };
-        let mut knees = Vec::new();
-        let mut partial = None;
-        for combination in &self.combinations {
-            let ended = match self.options.knee {
-                Some(bound) => {
-                    let (knee, ended) = runner.search(combination, bound);
-                    knees.extend(knee);
-                    ended
-                }
-                None => runner.point(combination, combination.measure.rate, None),
-            };
-            if let Err(why) = ended {
-                partial = Some(runner.with_obituary(why));
-                break;
-            }
+    pub fn run(mut self, command: String) -> Result<SweepReport, String> {
+        let mut setting = Setting::of(command, &self.measure, &self.targets)?;
+        self.knobs.iter().for_each(|it| setting.load.vary(&it.name));
+        let mut rows: Vec<Row> = (0..self.targets.len()).map(Row::new).collect();
+        let mut ended = (0..self.round_count as usize).try_for_each(|round| {
+            let first = round * rows.len().div_ceil(self.round_count as usize);
+            take_round(&mut self.arena, &mut rows.iter_mut().collect::<Vec<_>>(), first, self.turn)
+        });
+        if let Some((bound, _)) = self.turn.bound.zip(self.turn.search) {
+            setting.load.search();
+            ended = ended.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
         }
-        let points = runner.points;
-        match partial {
-            Some(why) if points.is_empty() => Err(why),
-            partial => Ok(SweepReport {
+        rows.iter_mut().for_each(|it| it.describe(&self.arena));
+        match ended {
+            Err(why) if rows.iter().all(|it| it.runs.is_empty()) => Err(why),
+            ended => Ok(SweepReport {
                 setting,
-                knobs: self.options.knobs.iter().map(KnobReport::new).collect(),
-                knee_bound_us: self.options.knee.map(|it| it.as_secs_f64() * 1e6),
-                partial,
-                best: SweepReport::best_of(&points),
-                points,
-                knees,
+                knobs: self.knobs.iter().map(KnobReport::new).collect(),
+                bound: self.turn.bound,
+                partial: ended.err(),
+                best: best(&rows, self.turn.bound),
+                rows,
             }),
         }
-    }
-}
-
-/// The state that is kept from point to point.
-struct Runner<'a> {
-    plan: &'a Plan<'a>,
-    /// A started side, and the values of the knobs in its commands.
-    running: Option<(Values, Running)>,
-    /// The workload whose keys it holds.
-    loaded: Option<Workload>,
-    points: Vec<PointReport>,
-}
-
-impl Runner<'_> {
-    /// Measures one combination; with `rate` in an open loop.
-    fn point(
-        &mut self,
-        combination: &Combination,
-        rate: Option<f64>,
-        bound: Option<Duration>,
-    ) -> Result<(), String> {
-        if interrupt::is_set() {
-            return Err(interrupt::REASON.to_owned());
-        }
-        let target = self.start(combination)?;
-        let mut measure = combination.measure.clone();
-        measure.rate = rate;
-        let stays = matches!(target, TargetName::Remote(_));
-        // An engine in this process is opened anew for each point.
-        measure.load &= !stays || self.loaded.as_ref() != Some(&combination.workload);
-        let failed = |failure: target::Failure| failure.to_string();
-        let mut open = target::open(&target, &combination.workload, &measure).map_err(failed)?;
-        let preparation = open.prepare().map_err(failed)?;
-        self.loaded = Some(combination.workload.clone());
-        let measurement = open.measure();
-        open.rest();
-        let mut figures = Figures::new(&measurement.map_err(failed)?);
-        if figures.partial.is_none() && interrupt::is_set() {
-            figures.partial = Some(interrupt::REASON.to_owned());
-        }
-        let partial = figures.partial.clone();
-        self.points.push(PointReport {
-            knobs: combination.knobs.clone(),
-            target: target.to_string(),
-            offered_rate: rate,
-            generator_limit: bound.and_then(|it| generator_limit(&figures, it)),
-            preparation,
-            figures,
-        });
-        // A search continues at a lower rate after a failure.
-        match partial {
-            Some(why) if bound.is_none() || interrupt::is_set() => Err(why),
-            _ => Ok(()),
-        }
-    }
-
-    fn search(
-        &mut self,
-        combination: &Combination,
-        bound: Duration,
-    ) -> (Option<KneeReport>, Result<(), String>) {
-        let options = self.plan.options;
-        let mut knee = Knee::new(bound, options.knee_start, options.knee_precision);
-        let first = self.points.len();
-        let mut ended = Ok(());
-        while let Some(rate) = knee.next() {
-            ended = self.point(combination, Some(rate), Some(bound));
-            if ended.is_err() {
-                break;
-            }
-            knee.on_point(knee_point(rate, self.points.last().expect("it was measured")));
-        }
-        let points = self.points.len() - first;
-        let knobs = combination.knobs.clone();
-        let report = KneeReport { knobs, points, outcome: knee.outcome() };
-        (Some(report).filter(|it| it.points > 0), ended)
-    }
-
-    /// The target of a combination, with its servers started.
-    fn start(&mut self, combination: &Combination) -> Result<TargetName, String> {
-        let Plan { side, options, .. } = self.plan;
-        let Combination { knobs, .. } = combination;
-        let in_commands = side.command_placeholders();
-        let mut values = knobs.clone();
-        values.retain(|name, _| in_commands.contains(name));
-        if self.running.as_ref().is_none_or(|(running, _)| *running != values) {
-            // The previous servers are stopped before new ones are started.
-            self.running = None;
-            self.loaded = None;
-            let started = side.layout(knobs, &options.server).and_then(|it| it.start());
-            self.running = Some((values, started.map_err(|error| error.to_string())?));
-        }
-        let (_, running) = self.running.as_ref().expect("started above");
-        let target = side.target_with(running, knobs).map_err(|error| error.to_string())?;
-        let is_placed = in_commands.contains("consistency")
-            || side.target_placeholders().contains("consistency");
-        Ok(match knobs.get("consistency").filter(|_| !is_placed) {
-            Some(level) => knob::with_consistency(target, level),
-            None => target,
-        })
-    }
-
-    fn with_obituary(&mut self, why: String) -> String {
-        crate::with_obituary(why, self.running.as_mut().map(|it| &mut it.1))
     }
 }
 
@@ -259,39 +163,6 @@ fn is_taken(name: &str) -> bool {
     })
 }
 
-fn knee_point(offered: f64, report: &PointReport) -> Point {
-    let figures = &report.figures;
-    let errors = &figures.errors;
-    Point {
-        offered,
-        achieved: figures.rate.unwrap_or(0.0),
-        seconds: figures.seconds.max(1e-9),
-        p99_9_us: figures.latency.as_ref().map(|it| it.p99_9_us),
-        failed: errors.error_replies + errors.unanswered.max(errors.lost_connections),
-        unsent: errors.unsent,
-        partial: figures.partial.clone(),
-        generator_limit: report.generator_limit.clone(),
-    }
-}
-
-/// A description of how the generator was at its limit, if it was.
-///
-/// A load thread of an open loop polls while it has room for a request, and sleeps while all its
-/// connections await replies. With a target that is too slow it would sleep. So a thread that is
-/// busy all the time, and still sends a tenth of its requests late by half of the allowed latency,
-/// is too slow itself.
-fn generator_limit(figures: &Figures, bound: Duration) -> Option<String> {
-    let generator = figures.generator.as_ref()?;
-    if generator.starved_share > STARVED_SHARE_MAX {
-        let percent = generator.starved_share * 100.0;
-        return Some(format!("kept from its CPU for {percent:.0} % of the time"));
-    }
-    let late = figures.send_delay.as_ref()?.p90_us;
-    let is_late = late > bound.as_secs_f64() * 1e6 / 2.0;
-    (is_late && generator.busy_share > BUSY_SHARE_MAX)
-        .then(|| format!("busy all the time, and sent one request in ten {late:.0} us late"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -307,15 +178,17 @@ mod tests {
     }
 
     fn refusal(line: &str) -> String {
-        Plan::new(&options(line)).err().unwrap_or_else(|| panic!("{line}"))
+        Plan::of_sweep(&options(line)).err().unwrap_or_else(|| panic!("{line}"))
     }
 
     #[test]
     fn second_knob_varies_within_the_first() {
         let options = options("resp://h:1 --knob pipeline=1,8 --knob threads=1..2+1");
-        let plan = Plan::new(&options).unwrap();
-        let pairs: Vec<_> =
-            plan.combinations.iter().map(|it| (it.measure.pipeline, it.measure.threads)).collect();
+        let plan = Plan::of_sweep(&options).unwrap();
+        let pairs: Vec<_> = (0..4)
+            .map(|it| &plan.arena.contender(it).measure)
+            .map(|it| (it.pipeline, it.threads))
+            .collect();
         assert_eq!(pairs, [(1, 1), (1, 2), (8, 1), (8, 2)]);
     }
 
@@ -329,6 +202,7 @@ mod tests {
             ("resp://h:1 --knob keys=1..20+1 --knob threads=1..20+1", "400 points are more"),
             ("resp://h:1 --knob rate=1 --knee 5ms", "--knee searches the rate"),
             ("resp://h:1 --knob pipeline=0", "--knob pipeline: invalid value '0'"),
+            ("resp://h:1 --knee", "give a bound"),
             ("in-core --knee 5ms", "in-core has no open loop"),
             ("in-core --knob pipeline=1", "--knob pipeline has no effect on in-core"),
             ("--knob pipeline=1", "nothing to load"),
@@ -338,34 +212,5 @@ mod tests {
             let refusal = refusal(line);
             assert!(refusal.contains(expected), "{line}: {refusal}");
         }
-    }
-
-    /// A generator that is busy and late or starved is at its limit.
-    #[test]
-    fn late_or_starved_generator_counts_as_saturated() {
-        use crate::record::Recorder;
-        use crate::target::{GeneratorCost, Measurement};
-
-        let limit = |busy_share, starved_share, late_ms| {
-            let mut recorder = Recorder::default();
-            recorder.send_delays.record(Duration::from_millis(late_ms));
-            let cpus = std::collections::BTreeSet::new();
-            let figures = Figures::new(&Measurement {
-                operation_names: Vec::new(),
-                timeline: Vec::new(),
-                recorder,
-                window: Duration::from_secs(1),
-                partial: None,
-                server: None,
-                generator: Some(GeneratorCost { threads: 1, cpus, busy_share, starved_share }),
-                engine_cpus: Vec::new(),
-                latency_stride: 1,
-            });
-            generator_limit(&figures, Duration::from_millis(5)).is_some()
-        };
-        assert!(limit(0.99, 0.0, 3));
-        assert!(limit(0.5, 0.06, 0));
-        assert!(!limit(0.99, 0.0, 2));
-        assert!(!limit(0.9, 0.0, 3));
     }
 }

@@ -54,6 +54,7 @@ pub fn call(
     let start = Instant::now();
     let measure_at = start + options.warmup;
     let timeline = Timeline::new(measure_at);
+    crate::live::watch(&timeline);
     let callers = calls
         .into_iter()
         .enumerate()
@@ -78,7 +79,8 @@ pub fn call(
         starved += outcome.cpu_wait.as_secs_f64();
         wall += outcome.wall.as_secs_f64();
     }
-    let window = duration.unwrap_or(finished_at - measure_at);
+    let window =
+        duration.filter(|_| !crate::interrupt::is_set()).unwrap_or(finished_at - measure_at);
     Ok(Measurement {
         operation_names: workload.operation_names(),
         recorder,
@@ -175,6 +177,7 @@ impl Caller {
     ) -> Self {
         let (stream, count) = (thread as u64, thread_count as u64);
         let measure_at = start + options.warmup;
+        let end_at = options.requests.is_none().then(|| measure_at + options.duration);
         let part = Part { index: stream, count, in_flight_max: options.pipeline as u64 };
         Self {
             calls,
@@ -182,15 +185,15 @@ impl Caller {
             schedule: options.pace().schedule(
                 start,
                 ThreadShare { thread, thread_count },
-                workload.seed,
+                workload.schedule_seed(),
             ),
             pipeline: options.pipeline,
             measure_at,
-            end_at: options.requests.is_none().then(|| measure_at + options.duration),
+            end_at,
             left: options
                 .requests
                 .map_or(u64::MAX, |it| it / count + u64::from(stream < it % count)),
-            recorder: Recorder::feeding(feed),
+            recorder: Recorder::within(feed, measure_at, end_at),
             batch: Vec::with_capacity(options.pipeline),
         }
     }
@@ -205,15 +208,15 @@ impl Caller {
             let answers = self.calls.make(&mut self.batch);
             now = Instant::now();
             for (request, answer) in self.batch.drain(..).zip(answers) {
-                if request.started_at < self.measure_at {
-                    continue;
-                }
                 let sample = Sample {
                     ended_at: now,
                     response: now - request.started_at,
                     service: self.schedule.as_ref().map(|_| now - called_at),
                 };
                 match answer {
+                    _ if request.started_at < self.measure_at => {
+                        self.recorder.record_end(sample, answer.unwrap_or(Answer::Refused));
+                    }
                     Ok(answer) => self.recorder.record_sample(request.operation, sample, answer),
                     Err(error) => self.recorder.refuse(request.operation, sample, &error),
                 }

@@ -53,7 +53,7 @@ impl EngineSlot {
         };
         self.was_open = true;
         self.open = Some(engine);
-        Ok(Preparation { loading, idle_connections: None })
+        Ok(Preparation { loading, ..Preparation::default() })
     }
 
     /// The engine, which is prepared again after a rest.
@@ -77,6 +77,8 @@ pub(super) struct OpenEngine {
     pub(super) handle: Handle,
     /// One key of each shard, through which it is reached.
     shard_keys: Vec<Vec<u8>>,
+    /// What `{dir}` stands for; it is removed after the engine has stopped.
+    _directory: Option<tempfile::TempDir>,
 }
 
 impl OpenEngine {
@@ -88,8 +90,16 @@ impl OpenEngine {
         };
         // A benchmark of the engine leaves no files, unless it is told to.
         builder = builder.storage("memory");
+        let needs_directory = options.settings.iter().any(|it| it.value.contains("{dir}"));
+        let parent = options.directory.clone().unwrap_or_else(std::env::temp_dir);
+        let directory = needs_directory
+            .then(|| tempfile::Builder::new().prefix("gridkv-bench-").tempdir_in(parent));
+        let directory = directory.transpose().map_err(|error| failed(&error))?;
+        let path = directory.as_ref().map(|it| it.path().display().to_string()).unwrap_or_default();
         for option in &options.settings {
-            builder = builder.set(&option.name, &option.value).map_err(|error| failed(&error))?;
+            builder = builder
+                .set(&option.name, &option.value.replace("{dir}", &path))
+                .map_err(|error| failed(&error))?;
         }
         let engine = builder.open().map_err(|error| failed(&error))?;
         let handle = engine.handle();
@@ -102,7 +112,12 @@ impl OpenEngine {
                 break;
             }
         }
-        Ok(Self { engine, handle, shard_keys: shard_keys.into_iter().flatten().collect() })
+        Ok(Self {
+            engine,
+            handle,
+            shard_keys: shard_keys.into_iter().flatten().collect(),
+            _directory: directory,
+        })
     }
 
     pub(super) fn shard_count(&self) -> usize {

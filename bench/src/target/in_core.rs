@@ -91,6 +91,7 @@ impl Target for InCoreTarget {
             state.recorder = Recorder::feeding(timeline.feed());
         }
         let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
+        crate::live::watch(&timeline);
         let mut progress = Progress::new(goal);
         let watch = &mut || progress.tick(&timeline);
         let mut states = engine.on_each_shard(states, ShardLoad::work, watch)?;

@@ -22,7 +22,7 @@ use crate::workload::Workload;
 
 pub use embedded::EmbeddedTarget;
 pub use in_core::InCoreTarget;
-pub use remote::{OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget};
+pub use remote::{Likeness, OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget, agent};
 
 /// A store that can be loaded.
 pub trait Target {
@@ -147,6 +147,14 @@ pub enum Failure {
         /// The engine's error text.
         String,
     ),
+    /// Another machine that generates load failed.
+    #[error("the agent at {agent} failed: {}", why.escape_debug())]
+    Agent {
+        /// Its address.
+        agent: String,
+        /// The reason.
+        why: String,
+    },
     /// The generator's own machine failed.
     #[error("the load generator failed: {context}: {source}")]
     Generator {
@@ -160,6 +168,10 @@ pub enum Failure {
 /// The result of [`Target::prepare`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Preparation {
+    /// The name and the version of the server, if it tells them.
+    pub program: Option<String>,
+    /// The number of primaries of a cluster whose slots are followed.
+    pub primaries: Option<usize>,
     /// The load phase, if there was one.
     pub loading: Option<Loading>,
     /// Idle connections, if some were requested.
@@ -279,8 +291,8 @@ pub struct GeneratorCost {
     pub threads: usize,
     /// The CPUs that they were pinned to; empty if they may run anywhere.
     pub cpus: BTreeSet<usize>,
-    /// The share of time in which they were busy, including warm-up. Threads of an open loop wait
-    /// for the next start without sleeping.
+    /// The share of time in which they were busy, including warm-up. Polling for the next start of an open loop
+    /// does not count, except where an engine is called.
     pub busy_share: f64,
     /// The share of time in which they could have run but had no CPU.
     pub starved_share: f64,

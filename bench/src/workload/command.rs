@@ -40,6 +40,15 @@ impl CommandTemplate {
         self.arguments.iter().flatten().any(|it| *it == Part::Value)
     }
 
+    /// Writes its first argument that has `key` in it, or `key` itself if there is none.
+    pub(super) fn write_key(&self, key: &[u8], out: &mut Vec<u8>) {
+        out.clear();
+        let argument = self.arguments.iter().find(|it| it.contains(&Part::Key));
+        for part in argument.map_or(&[Part::Key][..], Vec::as_slice) {
+            out.extend_from_slice(if let Part::Text(text) = part { text } else { key });
+        }
+    }
+
     /// Its arguments with `key` and `value` in their places.
     #[must_use]
     pub fn arguments(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {

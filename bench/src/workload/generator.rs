@@ -1,13 +1,42 @@
 //! Draws the requests of one load thread.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
 
 use super::values::{ValueId, Values};
-use super::{Mix, Operation, Part, Sizes, Workload, stream_rng};
+use super::{CommandTemplate, Mix, Operation, Part, Sizes, Trace, Workload, stream_rng};
 use crate::keys::{KeyBuffer, KeyChooser};
+
+/// The random streams of later runs lie beyond those of schedules and values.
+const RUN_SHIFT: u32 = 34;
+
+/// The choices that make a request, without its bytes: see [`Generator::request`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pick {
+    /// The operation.
+    pub operation: Operation,
+    key_index: u64,
+    value_id: ValueId,
+    row_count: u32,
+    /// Its place in a trace.
+    step: Option<u32>,
+    time_to_live: Option<Duration>,
+}
+
+impl Pick {
+    /// Stands where no request of the workload is.
+    pub const NONE: Self = Self {
+        operation: Operation::Get,
+        key_index: 0,
+        value_id: ValueId { number: 0, len: 0 },
+        row_count: 0,
+        step: None,
+        time_to_live: None,
+    };
+}
 
 /// One request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,8 +49,8 @@ pub struct Request<'a> {
     pub key: &'a [u8],
     /// The value to write; empty for an operation that does not write.
     pub value: &'a [u8],
-    /// The id of the value, with which [`Generator::key_and_value`] returns it again.
-    pub value_id: ValueId,
+    /// The request in RESP as it was recorded; empty if it is made up.
+    pub recorded: &'a [u8],
     /// The keys of a scan, starting with `key`; empty for other operations.
     pub rows: &'a [Vec<u8>],
     /// Lifetime of the written key; `None` for no expiry.
@@ -31,7 +60,15 @@ pub struct Request<'a> {
 #[derive(Clone, Debug)]
 enum Keys {
     Chosen(KeyChooser),
-    Sequence { next: u64, keys: Range<u64> },
+    Sequence {
+        next: u64,
+        keys: Range<u64>,
+    },
+    /// The steps of a trace, of which each thread takes every `stride`-th.
+    Replayed {
+        next: u64,
+        stride: u64,
+    },
 }
 
 /// Draws the requests of one stream.
@@ -44,6 +81,10 @@ pub struct Generator {
     time_to_live: Option<(Duration, Duration)>,
     rng: Rng,
     key: KeyBuffer,
+    commands: Vec<CommandTemplate>,
+    /// The key of the latest of these commands.
+    command_key: Vec<u8>,
+    trace: Option<Arc<Trace>>,
     values: Values,
     rows: Vec<Vec<u8>>,
     inserted: Inserted,
@@ -76,8 +117,20 @@ impl Inserted {
 
 impl Generator {
     pub(super) fn chosen(workload: &Workload, part: Part) -> Self {
-        let keys = Keys::Chosen(KeyChooser::new(workload.key_count, workload.distribution));
-        Self::new(workload, keys, workload.mix.clone(), part, part.index)
+        let keys = match &workload.trace {
+            Some(trace) if trace.has_steps() => Keys::Replayed {
+                next: trace.start_of(workload.run_number) + part.index,
+                stride: part.count,
+            },
+            _ => Keys::Chosen(KeyChooser::new(workload.key_count, workload.distribution)),
+        };
+        Self::new(
+            workload,
+            keys,
+            workload.mix.clone(),
+            part,
+            part.index | u64::from(workload.run_number) << RUN_SHIFT,
+        )
     }
 
     pub(super) fn sequence(workload: &Workload, keys: Range<u64>) -> Self {
@@ -88,7 +141,12 @@ impl Generator {
     }
 
     fn new(workload: &Workload, keys: Keys, mix: Mix, part: Part, stream: u64) -> Self {
-        let values = Values::new(workload.seed, workload.value_sizes.max(), workload.is_distinct);
+        let recorded_max = workload.trace.as_ref().map_or(0, |it| it.value_bytes_max());
+        let values = Values::new(
+            workload.seed,
+            workload.value_sizes.max().max(recorded_max),
+            workload.is_distinct,
+        );
         Self {
             keys,
             mix,
@@ -97,6 +155,9 @@ impl Generator {
             time_to_live: workload.time_to_live,
             rng: stream_rng(workload.seed, stream),
             key: workload.key_buffer(),
+            commands: workload.commands.clone(),
+            command_key: Vec::new(),
+            trace: workload.trace.clone(),
             values,
             rows: Vec::new(),
             inserted: Inserted { key_count: workload.key_count, part, count: 0 },
@@ -106,12 +167,29 @@ impl Generator {
     /// The next request.
     #[inline]
     pub fn draw(&mut self) -> Request<'_> {
-        let operation = self.mix.draw(&mut self.rng);
-        let key_index = self.draw_key(operation);
-        let rows = if operation == Operation::Scan { self.write_rows(key_index) } else { 0 };
+        let pick = self.pick();
+        self.request(pick)
+    }
+
+    /// The choices of the next request.
+    #[inline]
+    pub fn pick(&mut self) -> Pick {
+        let mut operation = self.mix.draw(&mut self.rng);
+        let mut key_index = self.draw_key(operation);
+        let (mut step, mut recorded_len) = (None, None);
+        if let Some(trace) = &self.trace {
+            if matches!(self.keys, Keys::Replayed { .. }) {
+                let (number, found) = trace.step(key_index);
+                (step, recorded_len) = (Some(number), found.value_len);
+                (operation, key_index) = (found.operation.unwrap_or(operation), found.key.into());
+            }
+            recorded_len = recorded_len.or_else(|| trace.value_len(key_index));
+        }
+        let row_count =
+            if operation == Operation::Scan { self.draw_row_count(key_index) } else { 0 };
         let value_id = if operation.carries_value() {
             // Sizes are bounded far below 4 GiB, so the cast loses nothing.
-            let len = self.value_sizes.draw(&mut self.rng) as u32;
+            let len = recorded_len.unwrap_or_else(|| self.value_sizes.draw(&mut self.rng) as u32);
             ValueId { number: self.rng.u64(..), len }
         } else {
             ValueId::default()
@@ -120,17 +198,48 @@ impl Generator {
             Some((min, max)) if min < max => Some(min + (max - min).mul_f64(self.rng.f64())),
             fixed => fixed.map(|it| it.0),
         };
+        Pick { operation, key_index, value_id, row_count, step, time_to_live }
+    }
+
+    /// The request that was picked, at any time and as often as needed.
+    #[inline]
+    pub fn request(&mut self, pick: Pick) -> Request<'_> {
+        let Pick { operation, key_index, value_id, time_to_live, .. } = pick;
+        let row_count = pick.row_count as usize;
+        if row_count > 0 {
+            self.write_rows(key_index, row_count);
+        }
+        let (key, recorded) = match &self.trace {
+            Some(trace) => {
+                (trace.key(key_index), pick.step.map_or(&[][..], |it| trace.command(it)))
+            }
+            None => (self.key.write(key_index), &[][..]),
+        };
+        let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
         Request {
             operation,
             key_index,
-            key: self.key.write(key_index),
-            value: if value_id.len == 0 { &[] } else { self.values.bytes(value_id) },
-            value_id,
-            rows: &self.rows[..rows],
+            key,
+            value,
+            recorded,
+            rows: &self.rows[..row_count],
             time_to_live,
         }
     }
 
+    /// The key that the server sees in a request that was picked.
+    #[inline]
+    pub fn key(&mut self, pick: Pick) -> &[u8] {
+        let key = match &self.trace {
+            Some(trace) => trace.key(pick.key_index),
+            None => self.key.write(pick.key_index),
+        };
+        let Operation::Command(index) = pick.operation else { return key };
+        self.commands[usize::from(index)].write_key(key, &mut self.command_key);
+        &self.command_key
+    }
+
+    /// The number of the next key, or of the next step of a trace.
     #[inline]
     fn draw_key(&mut self, operation: Operation) -> u64 {
         match &mut self.keys {
@@ -147,32 +256,22 @@ impl Generator {
                 *next = if key + 1 < keys.end { key + 1 } else { keys.start };
                 key
             }
+            Keys::Replayed { next, stride } => std::mem::replace(next, *next + *stride),
         }
     }
 
-    /// Writes the keys of a scan from `first` on, as far as they exist. Returns their number.
-    fn write_rows(&mut self, first: u64) -> usize {
+    /// The number of keys of a scan from `first` on, as far as they exist.
+    fn draw_row_count(&mut self, first: u64) -> u32 {
         let wanted = self.rng.u32(self.scan_rows.0..=self.scan_rows.1);
         let left = self.inserted.key_count.saturating_sub(first).max(1);
-        // No more than `wanted`, so the cast loses nothing.
-        let count = u64::from(wanted).min(left) as usize;
+        wanted.min(u32::try_from(left).unwrap_or(u32::MAX))
+    }
+
+    fn write_rows(&mut self, first: u64, count: usize) {
         self.rows.resize_with(count.max(self.rows.len()), Vec::new);
         for (key, row) in (first..).zip(&mut self.rows[..count]) {
             row.clear();
             row.extend_from_slice(self.key.write(key));
         }
-        count
-    }
-
-    /// The text of a key that was drawn before.
-    #[inline]
-    pub fn key(&mut self, key_index: u64) -> &[u8] {
-        self.key.write(key_index)
-    }
-
-    /// A key and a value that were drawn before.
-    #[inline]
-    pub fn key_and_value(&mut self, key_index: u64, value_id: ValueId) -> (&[u8], &[u8]) {
-        (self.key.write(key_index), self.values.bytes(value_id))
     }
 }

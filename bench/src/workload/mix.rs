@@ -81,21 +81,17 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// A mix with these weights, which must add up to 1 or to 100. Weights of 0 are left out.
+    /// A mix with these weights, whatever their sum. Weights of 0 are left out.
     ///
     /// # Errors
     ///
-    /// A sentence, if they do not.
+    /// A sentence, if one is negative or all are 0.
     pub fn new(weights: &[(Operation, f64)]) -> Result<Self, String> {
         let sum: f64 = weights.iter().map(|it| it.1).sum();
-        let whole = if (sum - 100.0).abs() < 1e-4 { 100.0 } else { 1.0 };
-        if weights.iter().any(|it| !it.1.is_finite() || it.1 < 0.0) {
-            return Err("a share is no number from 0 on".to_owned());
+        if weights.iter().any(|it| it.1 < 0.0) || !sum.is_normal() {
+            return Err("shares are numbers from 0 on, and not all are 0".to_owned());
         }
-        if (sum - whole).abs() > 1e-6 * whole {
-            return Err(format!("shares add up to {sum}, not to 1 or 100"));
-        }
-        let shares = weights.iter().filter(|it| it.1 > 0.0).map(|it| (it.0, it.1 / whole));
+        let shares = weights.iter().filter(|it| it.1 > 0.0).map(|it| (it.0, it.1 / sum));
         Ok(Self { parts: shares.collect() })
     }
 
@@ -172,10 +168,14 @@ mod tests {
 
     #[test]
     fn shares_are_a_whole() {
-        for weights in [[0.5, 0.4], [60.0, 50.0], [-0.5, 1.5], [f64::NAN, 1.0], [0.0, 0.0]] {
+        for weights in [[-0.5, 1.5], [f64::NAN, 1.0], [0.0, 0.0]] {
             let parts = [(Operation::Get, weights[0]), (Operation::Set, weights[1])];
             assert!(Mix::new(&parts).is_err(), "{weights:?}");
         }
+        assert_eq!(
+            Mix::new(&[(Operation::Get, 3.0), (Operation::Set, 1.0)]),
+            Ok(Mix::of_reads(0.75))
+        );
         assert_eq!(Mix::of_reads(1.0).parts(), [(Operation::Get, 1.0)]);
     }
 }

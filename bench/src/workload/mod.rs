@@ -8,9 +8,11 @@ mod generator;
 mod mix;
 mod preset;
 mod sizes;
+mod trace;
 mod values;
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -18,10 +20,11 @@ use fastrand::Rng;
 use crate::keys::{Distribution, KeyBuffer};
 
 pub use command::CommandTemplate;
-pub use generator::{Generator, Request};
+pub use generator::{Generator, Pick, Request};
 pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
 pub use sizes::Sizes;
+pub use trace::Trace;
 pub use values::ValueId;
 
 /// A workload, for any target.
@@ -50,6 +53,12 @@ pub struct Workload {
     pub time_to_live: Option<(Duration, Duration)>,
     /// The seed of all random streams.
     pub seed: u64,
+    /// How many runs have gone before. Each has other requests, or it would only find keys that the last one has warmed.
+    pub run_number: u32,
+    /// Recorded keys or requests, in place of those that are made up. Then `key_count` counts the keys that are loaded.
+    pub trace: Option<Arc<Trace>>,
+    /// Where it was taken from, in words.
+    pub origin: Option<String>,
 }
 
 /// The part of one load thread in a workload.
@@ -102,6 +111,12 @@ impl Workload {
         bound(part)..bound(part + 1)
     }
 
+    /// The seed of the times at which requests start.
+    #[must_use]
+    pub fn schedule_seed(&self) -> u64 {
+        self.seed.wrapping_add(self.run_number.into())
+    }
+
     /// Writes the texts of keys.
     #[must_use]
     pub fn key_buffer(&self) -> KeyBuffer {
@@ -127,6 +142,9 @@ impl Workload {
     /// Number of bytes of all keys and their values, estimated from the mean sizes.
     #[must_use]
     pub fn payload_bytes(&self) -> f64 {
+        if let Some(trace) = &self.trace {
+            return trace.payload_bytes(self.value_sizes.mean());
+        }
         self.key_count as f64 * (self.key_sizes.mean() + self.value_sizes.mean())
     }
 }

@@ -15,6 +15,9 @@ fn workload() -> Workload {
         scan_rows: (1, 10),
         time_to_live: None,
         seed: 42,
+        run_number: 0,
+        trace: None,
+        origin: None,
     }
 }
 
@@ -90,12 +93,10 @@ fn values_do_not_repeat() {
 fn drawn_requests_are_repeatable() {
     let mut generator = Workload { is_distinct: true, ..workload() }.requests(part(0));
     for _ in 0..100 {
-        let request = generator.draw();
-        let (index, id) = (request.key_index, request.value_id);
-        let (key, value) = (request.key.to_vec(), request.value.to_vec());
+        let pick = generator.pick();
+        let first = format!("{:?}", generator.request(pick));
         generator.draw();
-        assert_eq!(generator.key(index), key);
-        assert_eq!(generator.key_and_value(index, id), (&key[..], &value[..]));
+        assert_eq!(format!("{:?}", generator.request(pick)), first);
     }
 }
 

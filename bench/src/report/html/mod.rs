@@ -11,7 +11,7 @@
 //! | `scale` | axes and their ticks |
 //! | `thin` | reduces the points of a long series |
 //! | `marks` | vertical lines, with labels that do not overlap |
-//! | `plot` | a figure |
+//! | `plot`, `forest` | figures: lines, and ratios with their intervals |
 //! | `page.css`, `page.js` | the style, and the script for values under the pointer |
 //!
 //! # Invariants
@@ -25,6 +25,7 @@
 //! is written. Hostile text existed before that, and cannot contain the number.
 
 mod escape;
+mod forest;
 mod marks;
 mod plot;
 mod scale;
@@ -35,6 +36,9 @@ use std::fmt::Write as _;
 use escape::escaped;
 use serde::Serialize;
 
+use super::Code;
+
+pub use forest::Forest;
 pub use marks::Mark;
 pub use plot::{Plot, Series, SeriesStyle};
 pub use scale::{Axis, Scale};
@@ -47,14 +51,14 @@ const INFALLIBLE: &str = "a string takes any text";
 const CONTENTS_MIN: usize = 3;
 
 /// One self-contained page.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
     /// The title.
     pub title: String,
     /// The command line that made it.
     pub command: String,
-    /// The date of the run.
-    pub date: String,
+    /// What was found, in sentences: the first is the answer.
+    pub answer: Vec<String>,
     /// Machine, workload and load, each with its name and value.
     pub facts: Vec<(String, String)>,
     /// Remarks that a reader must know before the figures.
@@ -66,6 +70,8 @@ pub struct Page {
 /// A remark that a reader must know before the figures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Note {
+    /// What it is about.
+    pub code: Code,
     /// Its severity.
     pub kind: NoteKind,
     /// Its text.
@@ -80,10 +86,25 @@ pub enum NoteKind {
     Partial,
     /// The run failed: its figures are not reliable.
     Failure,
+    /// Whether other programs have disturbed.
+    Machine,
     /// The figures may be misleading.
     Warning,
     /// Useful information.
     Information,
+}
+
+impl NoteKind {
+    /// The word before its text.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Partial => "Partial",
+            Self::Failure => "Failure",
+            Self::Machine => "Machine",
+            Self::Warning => "Warning",
+            Self::Information => "Note",
+        }
+    }
 }
 
 /// A part of the page.
@@ -95,6 +116,10 @@ pub enum Section {
     Text(String),
     /// Figures in rows.
     Table(Table),
+    /// A long table, which is folded away.
+    Details(Table),
+    /// Ratios with their intervals.
+    Forest(Forest),
     /// Figures as lines.
     Plot(Plot),
 }
@@ -108,6 +133,11 @@ pub struct Table {
     pub header: Vec<String>,
     /// The figures, formatted for people.
     pub rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// The title of a column of words.
+    pub(super) const WORDS: &str = "verdict";
 }
 
 /// Renders the page as HTML.
@@ -137,9 +167,22 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
                 write_line(&mut out, format_args!("<p class=\"text\">{}</p>", escaped(text)));
             }
             Section::Table(it) => table(it, &mut out),
-            Section::Plot(it) => plot::draw(it, &mut out),
+            Section::Details(it) => {
+                write_line(
+                    &mut out,
+                    format_args!("<details><summary>{}</summary>", escaped(&it.caption)),
+                );
+                table(it, &mut out);
+                out.push_str("</details>\n");
+            }
+            Section::Forest(it) => forest::draw(it, &mut out),
+            // The style sheet shows the one that fits.
+            Section::Plot(it) => [plot::WIDE, plot::NARROW]
+                .into_iter()
+                .for_each(|size| plot::draw(it, size, &mut out)),
         }
     }
+    method(page, &mut out);
     write!(out, "</main>\n<script nonce=\"{nonce}\">\n{SCRIPT}</script>\n</body>\n</html>\n")
         .expect(INFALLIBLE);
     out
@@ -152,46 +195,56 @@ fn write_line(out: &mut String, line: std::fmt::Arguments<'_>) {
 
 fn header(page: &Page, out: &mut String) {
     write_line(out, format_args!("<header>\n<h1>{}</h1>", escaped(&page.title)));
-    if !page.date.is_empty() {
-        let date = escaped(&page.date);
-        write_line(out, format_args!("<p><time datetime=\"{date}\">{date}</time></p>"));
+    for sentence in &page.answer {
+        write_line(out, format_args!("<p class=\"answer\">{}</p>", escaped(sentence)));
     }
-    if !page.command.is_empty() {
-        let command = escaped(&page.command);
-        write_line(out, format_args!("<pre><code>{command}</code></pre>"));
-    }
-    for note in &page.notes {
-        let (class, word) = match note.kind {
-            NoteKind::Information => ("information", "Note"),
-            NoteKind::Warning => ("warning", "Warning"),
-            NoteKind::Failure => ("failure", "Failure"),
-            NoteKind::Partial => ("failure", "Partial"),
-        };
-        let text = escaped(&note.text);
+    page.notes.iter().filter(|it| it.kind != NoteKind::Information).for_each(|it| note(it, out));
+    contents(page, out);
+    out.push_str("</header>\n");
+}
+
+fn note(note: &Note, out: &mut String) {
+    let class = match note.kind {
+        NoteKind::Partial | NoteKind::Failure => "failure",
+        NoteKind::Information => "information",
+        _ if note.code == Code::MachineQuiet => "information",
+        NoteKind::Machine | NoteKind::Warning => "warning",
+    };
+    let (word, text) = (note.kind.name(), escaped(&note.text));
+    write_line(
+        out,
+        format_args!("<p class=\"note {class}\" role=\"note\"><strong>{word}</strong> {text}</p>"),
+    );
+}
+
+/// The end of the page: the command, the facts, and the notes that are no warnings.
+fn method(page: &Page, out: &mut String) {
+    write_line(
+        out,
+        format_args!(
+            "<h2>How it was measured</h2>\n<pre><code>{}</code></pre>",
+            escaped(&page.command)
+        ),
+    );
+    out.push_str("<table class=\"facts\">\n<tbody>\n");
+    for (name, fact) in &page.facts {
         write_line(
             out,
             format_args!(
-                "<p class=\"note {class}\" role=\"note\"><strong>{word}</strong> {text}</p>"
+                "<tr><th scope=\"row\">{}</th><td>{}</td></tr>",
+                escaped(name),
+                escaped(fact)
             ),
         );
     }
-    if !page.facts.is_empty() {
-        out.push_str("<table class=\"facts\">\n<tbody>\n");
-        for (name, fact) in &page.facts {
-            let (name, fact) = (escaped(name), escaped(fact));
-            let row = format_args!("<tr><th scope=\"row\">{name}</th><td>{fact}</td></tr>");
-            write_line(out, row);
-        }
-        out.push_str("</tbody>\n</table>\n");
-    }
-    contents(page, out);
-    out.push_str("</header>\n");
+    out.push_str("</tbody>\n</table>\n");
+    page.notes.iter().filter(|it| it.kind == NoteKind::Information).for_each(|it| note(it, out));
 }
 
 fn contents(page: &Page, out: &mut String) {
     let headings = page.sections.iter().enumerate().filter_map(|(index, it)| match it {
         Section::Heading(text) => Some((index, text)),
-        Section::Text(_) | Section::Table(_) | Section::Plot(_) => None,
+        _ => None,
     });
     if headings.clone().count() < CONTENTS_MIN {
         return;
@@ -230,7 +283,9 @@ fn table(table: &Table, out: &mut String) {
             if column == 0 {
                 write!(out, "<th scope=\"row\">{cell}</th>").expect(INFALLIBLE);
             } else {
-                write!(out, "<td>{cell}</td>").expect(INFALLIBLE);
+                // A narrow page shows the name of the column in each cell.
+                let name = escaped(table.header.get(column).map_or("", String::as_str));
+                write!(out, "<td data-name=\"{name}\">{cell}</td>").expect(INFALLIBLE);
             }
         }
         out.push_str("</tr>\n");

@@ -58,7 +58,11 @@ pub enum SeriesStyle {
     Dashed,
 }
 
-const WIDTH: f64 = 760.0;
+/// The class of a figure, and the width of its view box.
+pub(super) type Size = (&'static str, f64);
+pub(super) const WIDE: Size = ("wide", 760.0);
+pub(super) const NARROW: Size = ("narrow", 420.0);
+
 const PLOT_HEIGHT: f64 = 300.0;
 const RIGHT_MARGIN: f64 = 34.0;
 const BOTTOM_MARGIN: f64 = 46.0;
@@ -67,8 +71,6 @@ const MARK_ROW_HEIGHT: f64 = 17.0;
 /// Largest average width of a letter, in any of the fonts of the page.
 const LETTER_WIDTH: f64 = 7.4;
 const LETTER_HEIGHT: f64 = 15.0;
-/// Longest title of an axis, in letters; the rest is cut off.
-const EDGE_TITLE_LEN_MAX: usize = 80;
 const TICK_COUNT_X: usize = 8;
 const TICK_COUNT_Y: usize = 6;
 
@@ -96,7 +98,7 @@ struct Frame {
 
 impl Frame {
     /// `None` if no point has a place.
-    fn of(plot: &Plot, lines: &[Vec<Place>]) -> Option<Self> {
+    fn of(plot: &Plot, lines: &[Vec<Place>], width: f64) -> Option<Self> {
         let points = || lines.iter().flatten().flatten();
         // On a linear axis the height over zero matters, so the axis includes zero.
         let zero = (plot.y.scale == Scale::Linear).then_some(0.0);
@@ -112,11 +114,11 @@ impl Frame {
         let y_ticks = y.ticks(TICK_COUNT_Y);
         let label_len = y_ticks.iter().map(|it| it.label.len()).max().unwrap_or(0);
         let left = (label_len as f64 * LETTER_WIDTH + 14.0).max(40.0);
-        let right = WIDTH - RIGHT_MARGIN;
+        let right = width - RIGHT_MARGIN;
         let lines = plot.marks.iter().filter_map(|mark| {
             Some((left + x.place(mark.at)? * (right - left), mark.label.as_str()))
         });
-        let placing = marks::placed(lines.collect(), WIDTH, LETTER_WIDTH);
+        let placing = marks::placed(lines.collect(), width, LETTER_WIDTH);
         let top = TOP_MARGIN + placing.row_count as f64 * MARK_ROW_HEIGHT;
         Some(Self { left, right, top, bottom: top + PLOT_HEIGHT, x, y, y_ticks, placing })
     }
@@ -135,26 +137,26 @@ impl Frame {
 }
 
 /// Adds the figure to the page.
-pub(super) fn draw(plot: &Plot, out: &mut String) {
+pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
     let lines: Vec<Vec<Place>> = plot
         .series
         .iter()
         .map(|it| thin::thinned(&it.points, plot.x.scale, plot.y.scale))
         .collect();
     let caption = format!("<figcaption>{}</figcaption>\n", escaped(&plot.title));
-    let Some(frame) = Frame::of(plot, &lines) else {
-        write!(out, "<figure class=\"plot\">\n{caption}").expect(INFALLIBLE);
+    let Some(frame) = Frame::of(plot, &lines, width) else {
+        write!(out, "<figure class=\"plot {class}\">\n{caption}").expect(INFALLIBLE);
         out.push_str("<p class=\"empty\">no data</p>\n</figure>\n");
         return;
     };
     let data = quoted(&data(plot, &frame, &lines).to_string());
-    write!(out, "<figure class=\"plot\" data-plot='{data}'>\n{caption}").expect(INFALLIBLE);
+    write!(out, "<figure class=\"plot {class}\" data-plot='{data}'>\n{caption}").expect(INFALLIBLE);
     legend(plot, &lines, out);
     let about = escaped(&description(plot));
     writeln!(
         out,
         "<div class=\"scroll canvas\" tabindex=\"0\" role=\"group\" aria-label=\"{}\">\
-         <svg viewBox=\"0 0 {WIDTH} {}\" role=\"img\" aria-label=\"{about}\">",
+         <svg viewBox=\"0 0 {width} {}\" role=\"img\" aria-label=\"{about}\">",
         escaped(&plot.title),
         frame.bottom + BOTTOM_MARGIN
     )
@@ -185,8 +187,8 @@ fn axis_title(axis: &Axis) -> String {
 }
 
 /// The title of an axis, as far as there is room for it along an edge.
-fn edge_title(axis: &Axis) -> String {
-    marks::shortened(&axis_title(axis), EDGE_TITLE_LEN_MAX)
+fn edge_title(axis: &Axis, frame: &Frame) -> String {
+    marks::shortened(&axis_title(axis), ((frame.right - frame.left) / LETTER_WIDTH) as usize)
 }
 
 /// The data for the script that shows the values under the pointer.
@@ -279,8 +281,14 @@ fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
     for tick in x_labels {
         label(&mut labels, "tick middle", frame.across(tick.at), bottom + 18.0, &tick.label);
     }
-    label(&mut labels, "axis", 2.0, 16.0, &edge_title(&plot.y));
-    label(&mut labels, "axis middle", (left + right) / 2.0, bottom + 39.0, &edge_title(&plot.x));
+    label(&mut labels, "axis", 2.0, 16.0, &edge_title(&plot.y, frame));
+    label(
+        &mut labels,
+        "axis middle",
+        (left + right) / 2.0,
+        bottom + 39.0,
+        &edge_title(&plot.x, frame),
+    );
     writeln!(
         out,
         "<path class=\"grid\" d=\"{grid}\"/>\n<path class=\"frame\" d=\"M{left:.1} {top:.1}V{bottom:.1}H{right:.1}\"/>\n{labels}"

@@ -6,12 +6,12 @@ fn page(sections: Vec<Section>) -> Page {
     Page {
         title: HOSTILE.to_owned(),
         command: HOSTILE.to_owned(),
-        date: HOSTILE.to_owned(),
+        answer: vec![HOSTILE.to_owned()],
         facts: vec![(HOSTILE.to_owned(), HOSTILE.to_owned())],
         notes: vec![
-            Note { kind: NoteKind::Information, text: "a note".to_owned() },
-            Note { kind: NoteKind::Warning, text: "a warning".to_owned() },
-            Note { kind: NoteKind::Failure, text: HOSTILE.to_owned() },
+            Code::Sampled.note("a note"),
+            Code::Unsent.note("a warning"),
+            Code::TooManyErrors.note(HOSTILE),
         ],
         sections,
     }
@@ -26,6 +26,15 @@ fn every_section() -> Vec<Section> {
             caption: HOSTILE.to_owned(),
             header: vec![HOSTILE.to_owned(); 2],
             rows: vec![vec![HOSTILE.to_owned(); 2]],
+        }),
+        Section::Details(Table {
+            caption: HOSTILE.to_owned(),
+            header: Vec::new(),
+            rows: Vec::new(),
+        }),
+        Section::Forest(Forest {
+            title: HOSTILE.to_owned(),
+            rows: vec![(HOSTILE.to_owned(), crate::statistics::Estimate::single(2.0))],
         }),
         Section::Plot(Plot {
             title: HOSTILE.to_owned(),
@@ -90,7 +99,9 @@ fn table_has_a_cell_for_every_column() {
     let header = ["", "rate", "p99"].map(str::to_owned).to_vec();
     let rows = vec![vec!["a".to_owned(), "1".to_owned()]];
     table(&Table { caption: "rates".to_owned(), header: header.clone(), rows }, &mut out);
-    assert!(out.contains("<tr><th scope=\"row\">a</th><td>1</td><td></td></tr>"));
+    assert!(out.contains(
+        "<tr><th scope=\"row\">a</th><td data-name=\"rate\">1</td><td data-name=\"p99\"></td></tr>"
+    ));
     out.clear();
     table(&Table { caption: "rates".to_owned(), header, rows: Vec::new() }, &mut out);
     assert!(out.contains("<th colspan=\"3\" scope=\"row\">no data</th>"));

@@ -1,33 +1,73 @@
 //! A cluster under faults.
 
-use super::Draft;
 use super::lines::{axis, latency_over_time, over_time, rate_over_time, solid};
 use super::run;
-use crate::report::html::{Mark, Page, Plot, Scale};
-use crate::report::{ClusterReport, notes, tables, words};
+use crate::cluster::effects::Effect;
+use crate::report::html::{Mark, Page, Plot, Scale, Table};
+use crate::report::units::{count, digits, or_absent, time};
+use crate::report::{ClusterReport, Code, tables, words};
+use crate::rounds::Row;
 
 pub(in crate::report) fn page(report: &ClusterReport) -> Page {
-    let title = format!("gridkv-bench cluster of {} nodes", report.nodes);
-    let mut draft = Draft::new(title, &report.setting, notes::cluster(report));
-    draft.facts(words::cluster(report));
-    if !report.node_options.is_empty() {
-        draft.fact("node options", &report.node_options.join(" "));
-    }
-    draft.facts(words::preparation("", &report.preparation));
-    draft.facts(words::places("", &report.figures));
+    let ClusterReport { figures, .. } = report;
+    let name = format!("A cluster of {}", words::counted(report.nodes.into(), "node"));
+    let (target, preparation) = (report.target.clone(), report.preparation.clone());
+    let row = Row {
+        name: name.clone(),
+        target,
+        preparation,
+        runs: vec![figures.clone()],
+        ..Row::default()
+    };
+    let mut page = Page::of(name, &report.setting, &[], figures.partial.as_ref(), &[&row]);
+    page.answer = run::answer(&row, figures);
+    page.notes.push(Code::OneMachine.note(
+        "All nodes shared the processors and the disk of this machine with one another and with the load. A cluster of \
+         machines of their own has other figures.",
+    ));
+    let level = report.consistency.as_deref().unwrap_or("as configured");
+    let options = [
+        format!("{} copies of each key, consistency {level}", report.replicas),
+        report.node_options.join(" "),
+    ];
+    page.facts.splice(0..0, words::costs(figures));
+    page.facts.push(words::fact("nodes", options.join("; ").trim_end_matches("; ")));
     if !report.effects.is_empty() {
-        draft.heading("Effects of the faults");
-        draft.table(tables::effects(report));
-        draft.text(format!("Each row is {}.", tables::effects_legend(report)));
+        page.table(effects(&report.effects));
+        let width = figures.timeline.first().map_or(0.0, |it| it.seconds);
+        page.text(format!("Back is nine tenths of the rate before, in points of {width} s."));
     }
-    draft.figures(&report.figures);
-    draft.plots("Over time", over_time_plots(report));
-    if report.figures.timeline.len() > 1 && report.figures.timeline.iter().all(|it| it.errors == 0)
-    {
-        draft.text("No request was refused or given up at any time.");
-    }
-    draft.plots("Latency by percentile", run::curves(&report.figures));
-    draft.page
+    page.table(tables::latencies(figures));
+    page.plots("Over time", over_time_plots(report));
+    page.plots("Latency by percentile", run::curves(figures));
+    page
+}
+
+fn effects(effects: &[Effect]) -> Table {
+    let seconds = |it: f64| format!("{it:.1} s");
+    let row = |it: &Effect| {
+        vec![
+            it.what.clone(),
+            seconds(it.at_seconds),
+            or_absent(it.rate_before, digits),
+            or_absent(it.rate_lowest, digits),
+            seconds(it.seconds_without_answers),
+            or_absent(it.seconds_until_back, seconds),
+            count(it.errors),
+            or_absent(it.latency_max_us, time),
+        ]
+    };
+    let header = [
+        "fault",
+        "at",
+        "req/s before",
+        "lowest req/s",
+        "unanswered",
+        "until back",
+        "errors",
+        "longest",
+    ];
+    tables::table("What each fault did, until the next", &header, effects.iter().map(row))
 }
 
 fn over_time_plots(report: &ClusterReport) -> Vec<Plot> {

@@ -1,109 +1,140 @@
-//! Two targets in turn.
+//! Two targets in turn, or two saved reports.
 
-use super::Draft;
-use super::lines::{axis, dashed, over_time, percentiles, rate_over_time, solid};
-use super::units::{latency_axis, readable};
-use crate::report::html::{Page, Plot, Scale, Series};
-use crate::report::{CompareReport, Figures, notes, sum, tables, words};
+use super::lines::{axis, latency_axis, over_time, percentiles, rate_over_time, readable, solid};
+use crate::report::html::{Page, Plot, Scale, Table};
+use crate::report::kinds::median_run;
+use crate::report::units::{ABSENT, bracket, estimate, interval, or_absent, times};
+use crate::report::{BaselineReport, Code, CompareReport, Comparison, sum, tables, words};
+use crate::rounds::Row;
+use crate::statistics::{Estimate, Ratio, Verdict};
+use crate::summary::{Figure, Summary};
 
 pub(in crate::report) fn page(report: &CompareReport) -> Page {
-    let comparison = &report.comparison;
-    let names = side_names(report);
-    let title = format!("gridkv-bench compare {} and {}", report.targets[0], report.targets[1]);
-    let mut draft = Draft::new(title, &report.setting, notes::compare(report));
-    let sides = [("A", &comparison.a), ("B", &comparison.b)];
-    for (index, (side, runs)) in sides.into_iter().enumerate() {
-        draft.fact(side, &report.targets[index]);
-        let label = format!("{side} ");
-        draft.facts(words::preparation(&label, &report.preparations[index]));
-        if let Some(first) = runs.first() {
-            draft.facts(words::places(&label, first));
-        }
-        if let Some(reply) = runs.iter().find_map(|it| it.errors.first_error_reply.as_ref()) {
-            draft.fact(&format!("{side} first error"), reply);
-        }
+    let Comparison { partial, a, b, ratios } = &report.comparison;
+    let (rows, names) = ([a, b], [a.name.as_str(), b.name.as_str()]);
+    let mut page = Page::of(names.join(" beside "), &report.setting, &[], partial.as_ref(), &rows);
+    add_ratios(&mut page, names, [a.means, b.means], ratios);
+    // In an open loop both are offered the same rate.
+    if report.setting.load.pace == "open"
+        && ratios.rate.is_some_and(|it| (it.estimate.mean - 1.0).abs() < 0.01)
+    {
+        page.answer[0] = format!("{} beside {}, at the same rate:", a.name, b.name);
     }
-    draft.heading("Ratios");
-    draft.text(
-        "A ratio above 1 says that A has more: a higher rate, or longer latencies. When 1 lies \
-         within the interval, the pairs show no difference.",
+    let errors = rows.map(|it| words::errors(&it.runs));
+    if errors != ["none"; 2] {
+        page.answer
+            .push(format!("ERRORS of {}: {}; of {}: {}.", a.name, errors[0], b.name, errors[1]));
+    }
+    let curves = rows.map(|it| solid(&it.name, sum(&it.runs).curve()));
+    page.plots(
+        "Latency by percentile",
+        [percentiles("Latency by percentile, all runs of a side together", curves.into())],
     );
-    draft.table(tables::ratios(&comparison.ratios));
-    draft.table(tables::spreads(comparison));
-    draft.table(tables::runs(comparison));
-    let curves = [&comparison.a, &comparison.b].map(|it| sum(it).curve());
-    let curves = names.iter().zip(curves).map(|(name, curve)| solid(name, curve)).collect();
-    let percentiles = percentiles("Latency by percentile, all runs of a side together", curves);
-    draft.plots("Latency by percentile", [percentiles]);
-    draft.plots("Pairs", pairs(report, &names));
-    let medians = rate_over_time(medians(report, &names), &[]);
-    let title = "Answered requests over time, of the run of the median rate".to_owned();
-    draft.plots("Over time", [Plot { title, ..medians }]);
-    draft.page
-}
-
-fn side_names(report: &CompareReport) -> [String; 2] {
-    let [a, b] = &report.targets;
-    [format!("A: {a}"), format!("B: {b}")]
-}
-
-type Figure = fn(&Figures) -> Option<f64>;
-
-const RATE: Figure = |it| it.rate;
-const P50: Figure = |it| Some(it.latency.as_ref()?.p50_us);
-const P99: Figure = |it| Some(it.latency.as_ref()?.p99_us);
-
-/// Plots of the pairs by their number; none for a single pair.
-fn pairs(report: &CompareReport, names: &[String; 2]) -> Vec<Plot> {
-    let comparison = &report.comparison;
-    if comparison.a.len() < 2 {
-        return Vec::new();
+    if a.rounds.len() > 1 {
+        let rate = by_pair("Rate of each pair", rows, Figure::Rate);
+        let p99 = Plot { y: latency_axis("p99"), ..by_pair("p99 of each pair", rows, Figure::P99) };
+        page.plots("Pairs", [rate, readable(p99)]);
     }
-    let sides = [&comparison.a, &comparison.b];
-    let line = |runs: &[Figures], figure: Figure| -> Vec<(f64, f64)> {
-        let values = runs.iter().map(|it| figure(it).unwrap_or(f64::NAN));
-        (1..).map(f64::from).zip(values).collect()
+    let median = |row: &Row| {
+        Some(solid(&row.name, over_time(&median_run(&row.runs)?.timeline, |it| Some(it.rate))))
     };
-    let both = |figure: Figure| -> Vec<Series> {
-        names.iter().zip(sides).map(|(name, runs)| solid(name, line(runs, figure))).collect()
-    };
-    let pair = || axis("pair", "", Scale::Whole);
-    let plot = |title: &str, y, series| Plot {
-        title: title.to_owned(),
-        x: pair(),
-        y,
-        series,
-        marks: Vec::new(),
-    };
-    let ratio = |name: &str, figure: Figure| {
-        let [a, b] = sides.map(|it| line(it, figure));
-        let ratios = a.iter().zip(&b).map(|(a, b)| (a.0, a.1 / b.1));
-        solid(name, ratios.collect())
-    };
-    let ratios = vec![ratio("rate", RATE), ratio("p50", P50), ratio("p99", P99)];
-    let last = ratios[0].points.last().map_or(1.0, |it| it.0);
-    let equal = dashed("equal", vec![(1.0, 1.0), (last, 1.0)]);
-    vec![
-        plot("Rate of each pair", axis("rate", "req/s", Scale::Linear), both(RATE)),
-        readable(plot("p99 of each pair", latency_axis("p99"), both(P99))),
-        plot(
-            "A divided by B within each pair",
-            axis("A / B", "", Scale::Log),
-            ratios.into_iter().chain([equal]).collect(),
-        ),
-    ]
+    let medians = rate_over_time(rows.into_iter().filter_map(median).collect(), &[]);
+    let title = "Answered requests over time, of the run of the median rate".to_owned();
+    page.plots("Over time", [Plot { title, ..medians }]);
+    page.with_runs(&rows)
 }
 
-/// The rate over time of the run of each side whose rate is the median: the lower of two.
-fn medians(report: &CompareReport, names: &[String; 2]) -> Vec<Series> {
-    let sides = [&report.comparison.a, &report.comparison.b];
-    let line = |(name, runs): (&String, &Vec<Figures>)| {
-        let mut order: Vec<usize> = (0..runs.len()).collect();
-        let rate = |index: usize| runs[index].rate.unwrap_or(0.0);
-        order.sort_by(|&a, &b| rate(a).total_cmp(&rate(b)));
-        let index = *order.get(order.len().checked_sub(1)? / 2)?;
-        let points = over_time(&runs[index].timeline, |it| Some(it.rate));
-        Some(solid(format!("{name} (pair {})", index + 1), points))
+pub(in crate::report) fn of_files(report: &BaselineReport) -> Page {
+    let names = report.names.each_ref().map(String::as_str);
+    let mut page =
+        Page { title: names.join(" beside "), command: report.command.clone(), ..Page::default() };
+    add_ratios(&mut page, names, report.means, &report.ratios);
+    if !report.changes.is_empty() {
+        page.notes.push(
+            Code::ConditionsDiffer
+                .note(format!("The reports differ in: {}.", report.changes.join(", "))),
+        );
+    }
+    page.text("The runs were not taken in turn: whatever else has changed on the machine between them is in the ratios.");
+    page
+}
+
+/// The answer, the plot and the table of a comparison.
+fn add_ratios(
+    page: &mut Page,
+    [a, b]: [&str; 2],
+    means: [Summary<Estimate>; 2],
+    ratios: &Summary<Ratio>,
+) {
+    let others = Figure::ALL[1..].iter().filter_map(|figure| {
+        let ratio = ratios.get(*figure)?;
+        let is_shown = matches!(ratio.verdict, Verdict::Higher | Verdict::Lower);
+        let words = if is_shown {
+            format!("{} times as long", times(ratio.estimate.mean))
+        } else {
+            "no difference shown".to_owned()
+        };
+        Some(format!(
+            "{}: {words}.",
+            if *figure == Figure::Cpu { "CPU time a request" } else { figure.name() }
+        ))
+    });
+    page.answer =
+        vec![rate_sentence(a, "answers", b, ratios.rate), others.collect::<Vec<_>>().join(" ")];
+    page.answer.retain(|it| !it.is_empty());
+    page.forest(
+        format!("{a} divided by {b}"),
+        Figure::ALL.map(|it| (it.name().to_owned(), ratios.get(it))),
+    );
+    let row = |figure: Figure| {
+        let sides =
+            means.map(|it| or_absent(it.get(figure), |it| tables::format_of(figure)(it.mean)));
+        let ratio = ratios.get(figure);
+        let reach =
+            ratio.and_then(|it| interval(it.estimate, times)).unwrap_or_else(|| ABSENT.to_owned());
+        let last =
+            [or_absent(ratio, |it| times(it.estimate.mean)), reach, verdict(ratio).to_owned()];
+        [figure.name().to_owned()].into_iter().chain(sides).chain(last).collect()
     };
-    names.iter().zip(sides).filter_map(line).collect()
+    let caption = "Geometric means; the intervals hold together with 95 %";
+    page.table(tables::table(
+        caption,
+        &["", a, b, "ratio", "interval", Table::WORDS],
+        Figure::ALL.map(row),
+    ));
+}
+
+/// How many more requests `a` answers, or holds, than `b`.
+pub(super) fn rate_sentence(a: &str, verb: &str, b: &str, ratio: Option<Ratio>) -> String {
+    let Some(Ratio { estimate: found, verdict }) = ratio else {
+        return format!("{a} and {b} have no rates to compare.");
+    };
+    let claim = format!("{a} {verb} {} times as many requests as {b}", times(found.mean));
+    match verdict {
+        Verdict::Higher | Verdict::Lower => format!("{claim}{}.", bracket(found, times)),
+        Verdict::Undecidable => format!("{claim}, in one run: that may be noise."),
+        Verdict::NoDifference => format!(
+            "No difference in rate is shown between {a} and {b}: the ratio is {}.",
+            estimate(found, times)
+        ),
+    }
+}
+
+pub(super) fn verdict(ratio: Option<Ratio>) -> &'static str {
+    match ratio.map(|it| it.verdict) {
+        None => "not measured",
+        Some(Verdict::Higher) => "higher",
+        Some(Verdict::Lower) => "lower",
+        Some(Verdict::NoDifference) => "no difference shown",
+        Some(Verdict::Undecidable) => "too few runs to tell",
+    }
+}
+
+fn by_pair(title: &str, rows: [&Row; 2], figure: Figure) -> Plot {
+    let line = |row: &Row| {
+        let values = row.rounds.iter().map(|it| it.get(figure).unwrap_or(f64::NAN));
+        solid(&row.name, (1..).map(f64::from).zip(values).collect())
+    };
+    let (x, y) = (axis("pair", "", Scale::Whole), axis("rate", "req/s", Scale::Linear));
+    Plot { title: title.to_owned(), x, y, series: rows.map(line).into(), marks: Vec::new() }
 }

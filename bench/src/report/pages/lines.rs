@@ -1,6 +1,5 @@
 //! Plots that are used on several pages.
 
-use super::units::{latency_axis, readable};
 use crate::report::html::{Axis, Mark, Plot, Scale, Series, SeriesStyle};
 use crate::timeline::TimelinePoint;
 
@@ -9,6 +8,23 @@ type Figure = fn(&TimelinePoint) -> Option<f64>;
 
 pub(super) fn axis(label: &str, unit: &str, scale: Scale) -> Axis {
     Axis { label: label.to_owned(), unit: unit.to_owned(), scale }
+}
+
+/// An axis for latencies, which are in microseconds until [`readable`] has converted the plot.
+pub(super) fn latency_axis(label: &str) -> Axis {
+    axis(label, "us", Scale::Log)
+}
+
+/// The plot, in milliseconds where the middle of its logarithmic axis is at least one.
+pub(super) fn readable(mut plot: Plot) -> Plot {
+    let values = plot.series.iter().flat_map(|it| &it.points).map(|it| it.1);
+    let placed = values.filter(|it| it.is_finite() && *it > 0.0);
+    let ends = placed.fold((f64::INFINITY, 0.0_f64), |(low, high), it| (low.min(it), high.max(it)));
+    if ends.1 > 0.0 && (ends.0 * ends.1).sqrt() >= 1000.0 {
+        "ms".clone_into(&mut plot.y.unit);
+        plot.series.iter_mut().flat_map(|it| &mut it.points).for_each(|it| it.1 /= 1000.0);
+    }
+    plot
 }
 
 pub(super) fn solid(name: impl Into<String>, points: Vec<(f64, f64)>) -> Series {

@@ -1,80 +1,94 @@
-//! Reports as pages: facts, notes, the tables of a terminal, and plots.
+//! Reports for people: an answer, notes, tables, plots, and how they were measured.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`run`], [`compare`], [`sweep`], [`cluster`] | one page each |
+//! | [`run`], [`compare`], [`sweep`], [`tune`], [`cluster`] | one page each |
+//! | `knees` | the part of a page about capacities |
 //! | `lines` | plots that several of them have |
-//! | `units` | the unit of latencies: microseconds or milliseconds |
-//!
-//! Empty plots are left out.
 
 pub(super) mod cluster;
 pub(super) mod compare;
+mod knees;
 mod lines;
 pub(super) mod run;
 pub(super) mod sweep;
-mod units;
+pub(super) mod tune;
 
 #[cfg(test)]
 mod tests;
 
-use super::html::{Note, Page, Plot, Section};
-use super::words::{self, Fact};
-use super::{Figures, Setting, tables};
+use super::html::{Forest, Page, Plot, Section, Table};
+use super::{KnobReport, Setting, notes, tables, words};
+use crate::rounds::Row;
+use crate::statistics::Ratio;
 
-struct Draft {
-    page: Page,
-}
-
-impl Draft {
-    fn new(title: String, setting: &Setting, notes: Vec<Note>) -> Self {
+impl Page {
+    /// A page with the notes and the facts of `rows`.
+    fn of(
+        title: String,
+        setting: &Setting,
+        knobs: &[KnobReport],
+        partial: Option<&String>,
+        rows: &[&Row],
+    ) -> Self {
+        let mut facts = Vec::new();
+        // The points of a sweep differ in their knobs only.
+        let measured = rows.iter().filter(|it| !it.runs.is_empty()).take(if knobs.is_empty() {
+            usize::MAX
+        } else {
+            1
+        });
+        for row in measured {
+            let name = if knobs.is_empty() {
+                &row.name
+            } else {
+                row.preparation.program.as_ref().unwrap_or(&row.target)
+            };
+            facts.push(words::target(name, &row.target, &row.preparation, row.runs.first()));
+            facts.extend(words::memory(&row.preparation));
+        }
+        let first_error =
+            rows.iter().flat_map(|it| &it.runs).find_map(|it| it.errors.first_error_reply.as_ref());
+        facts.extend(first_error.map(|it| words::fact("first error", it)));
+        facts.extend(words::setting(setting, knobs));
         Self {
-            page: Page {
-                title,
-                command: setting.command.clone(),
-                date: setting.date.clone(),
-                facts: words::setting(setting),
-                notes,
-                sections: Vec::new(),
-            },
+            title,
+            command: setting.command.clone(),
+            facts,
+            notes: notes::of(setting, partial, rows),
+            ..Self::default()
         }
     }
 
-    fn fact(&mut self, name: &str, text: &str) {
-        self.page.facts.push((name.to_owned(), text.to_owned()));
-    }
-
-    fn facts(&mut self, facts: Vec<Fact>) {
-        self.page.facts.extend(facts);
-    }
-
-    fn heading(&mut self, text: &str) {
-        self.page.sections.push(Section::Heading(text.to_owned()));
-    }
-
     fn text(&mut self, text: impl Into<String>) {
-        self.page.sections.push(Section::Text(text.into()));
+        self.sections.push(Section::Text(text.into()));
     }
 
-    fn table(&mut self, table: super::html::Table) {
-        self.page.sections.push(Section::Table(table));
+    fn table(&mut self, table: Table) {
+        self.sections.push(Section::Table(table));
+    }
+
+    /// Adds a forest plot of the ratios that were measured.
+    fn forest(&mut self, title: String, ratios: impl IntoIterator<Item = (String, Option<Ratio>)>) {
+        let rows: Vec<_> =
+            ratios.into_iter().filter_map(|(name, ratio)| Some((name, ratio?.estimate))).collect();
+        if !rows.is_empty() {
+            self.sections.push(Section::Forest(Forest { title, rows }));
+        }
     }
 
     /// Adds the plots that are not empty under a heading; no heading if there are none.
     fn plots(&mut self, heading: &str, plots: impl IntoIterator<Item = Plot>) {
         let shown: Vec<Plot> = plots.into_iter().filter_map(lines::drawable).collect();
-        if shown.is_empty() {
-            return;
+        if !shown.is_empty() {
+            self.sections.push(Section::Heading(heading.to_owned()));
+            self.sections.extend(shown.into_iter().map(Section::Plot));
         }
-        self.heading(heading);
-        self.page.sections.extend(shown.into_iter().map(Section::Plot));
     }
 
-    fn figures(&mut self, figures: &Figures) {
-        self.heading("Figures");
-        let facts = words::rate(figures).into_iter().chain(words::costs(figures));
-        let text: Vec<String> = facts.map(|(name, text)| format!("{name}: {text}")).collect();
-        self.text(text.join("\n"));
-        self.table(tables::latencies(figures));
+    /// Ends the page with all runs.
+    fn with_runs(mut self, rows: &[&Row]) -> Self {
+        self.sections.push(Section::Details(tables::runs(rows)));
+        self
     }
 }

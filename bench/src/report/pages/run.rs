@@ -1,23 +1,58 @@
-//! One measurement.
+//! One target.
 
-use super::Draft;
 use super::lines::{dashed, latency_over_time, over_time, percentiles, rate_over_time, solid};
 use crate::report::html::{Page, Plot};
-use crate::report::{Figures, RunReport, notes, words};
+use crate::report::units::{bracket, digits, estimate, time};
+use crate::report::{Figures, RunReport, tables, words};
+use crate::rounds::Row;
+use crate::statistics::Estimate;
+use crate::summary::Figure;
 
 pub(in crate::report) fn page(report: &RunReport) -> Page {
-    let title = format!("gridkv-bench run {}", report.target);
-    let mut draft = Draft::new(title, &report.setting, notes::run(report));
-    draft.fact("target", &report.target);
-    draft.facts(words::preparation("", &report.preparation));
-    draft.facts(words::places("", &report.figures));
-    draft.figures(&report.figures);
-    draft.plots("Latency by percentile", curves(&report.figures));
-    let timeline = &report.figures.timeline;
-    let rate = solid("answered", over_time(timeline, |it| Some(it.rate)));
-    let plots = [rate_over_time(vec![rate], &[]), latency_over_time(timeline, &[])];
-    draft.plots("Over time", plots);
-    draft.page
+    let RunReport { setting, partial, row, figures } = report;
+    let mut page =
+        Page::of(format!("{} under load", row.name), setting, &[], partial.as_ref(), &[row]);
+    page.answer = answer(row, figures);
+    page.facts.splice(0..0, words::costs(figures));
+    let mut latencies = tables::latencies(figures);
+    if row.runs.len() > 1 {
+        latencies.caption += " in the round with the median rate";
+    }
+    page.table(latencies);
+    page.plots("Latency by percentile", curves(figures));
+    let rate = solid("answered", over_time(&figures.timeline, |it| Some(it.rate)));
+    page.plots(
+        "Over time",
+        [rate_over_time(vec![rate], &[]), latency_over_time(&figures.timeline, &[])],
+    );
+    if row.runs.len() > 1 { page.with_runs(&[row]) } else { page }
+}
+
+/// The rate with its errors, and the latencies: the means of the row, or those of `run` if no round was completed.
+pub(super) fn answer(row: &Row, run: &Figures) -> Vec<String> {
+    let get =
+        |figure: Figure| row.means.get(figure).or_else(|| figure.of(run).map(Estimate::single));
+    let rate = get(Figure::Rate).unwrap_or(Estimate::single(0.0));
+    let offered =
+        run.offered_rate.map(|it| format!(" of {} offered", digits(it))).unwrap_or_default();
+    let errors = match words::errors(&row.runs).as_str() {
+        "none" => "without errors".to_owned(),
+        some => format!("with ERRORS: {some}"),
+    };
+    let first = format!(
+        "{} answered {} requests a second{}{offered}, {errors}.",
+        row.name,
+        digits(rate.mean),
+        bracket(rate, digits)
+    );
+    let latencies = get(Figure::P50).zip(get(Figure::P99)).map(|(p50, p99)| {
+        format!(
+            "Half of them took at most {}, and 99 % at most {}.",
+            estimate(p50, time),
+            estimate(p99, time)
+        )
+    });
+    [first].into_iter().chain(latencies).collect()
 }
 
 /// All latencies; and those of each operation where there are several.

@@ -1,11 +1,14 @@
-//! One target with many values of a knob.
+//! One target with many values of a knob, or the capacities of several targets.
 
-use super::Draft;
-use super::lines::{axis, dashed, solid};
-use super::units::{latency_axis, readable};
-use crate::report::html::{Axis, Mark, Page, Plot, Scale, Series};
-use crate::report::{Figures, PointReport, SweepReport, notes, tables, words};
+use super::compare::rate_sentence;
+use super::knees;
+use super::lines::{axis, latency_axis, readable, solid};
+use crate::report::html::{Axis, Page, Plot, Scale, Series, Table};
+use crate::report::units::{ABSENT, bracket, digits, interval, or_absent};
+use crate::report::{SweepReport, tables, words};
+use crate::rounds::{Row, rate_ratio};
 use crate::server::Values;
+use crate::summary::Figure;
 
 /// Values that span more than this factor get a logarithmic axis.
 const LINEAR_FACTOR_MAX: f64 = 8.0;
@@ -13,41 +16,131 @@ const LINEAR_FACTOR_MAX: f64 = 8.0;
 /// Largest number of points without an order that are told apart by colour and shape.
 const LOOSE_POINTS_MAX: usize = 12;
 
-type Figure = fn(&Figures) -> Option<f64>;
-
-const RATE: Figure = |it| it.rate;
-const P50: Figure = |it| Some(it.latency.as_ref()?.p50_us);
-const P99: Figure = |it| Some(it.latency.as_ref()?.p99_us);
-const P99_9: Figure = |it| Some(it.latency.as_ref()?.p99_9_us);
-const CPU: Figure = |it| it.server.as_ref()?.cpu_us_per_request;
-
 pub(in crate::report) fn page(report: &SweepReport) -> Page {
-    let target = report.points.first().map_or("", |it| it.target.as_str());
-    let mut draft =
-        Draft::new(format!("gridkv-bench sweep {target}"), &report.setting, notes::sweep(report));
-    draft.fact("target", target);
-    draft.facts(words::sweep(report));
-    if let Some(first) = report.points.first() {
-        draft.facts(words::preparation("", &first.preparation));
-        draft.facts(words::places("", &first.figures));
+    let rows: Vec<&Row> = report.rows.iter().collect();
+    let names = |names: Vec<&str>| names.join(" and ");
+    let title = if report.knobs.is_empty() {
+        format!("Capacity of {}", names(rows.iter().map(|it| it.name.as_str()).collect()))
+    } else {
+        format!("A sweep of {}", names(report.knobs.iter().map(|it| it.name.as_str()).collect()))
+    };
+    let mut page = Page::of(title, &report.setting, &report.knobs, report.partial.as_ref(), &rows);
+    match report.knee_bound() {
+        Some(bound) if report.knobs.is_empty() => {
+            page.answer = rows.iter().map(|it| knees::sentence(it, bound)).collect();
+            let ratio = |other: usize| {
+                rate_sentence(
+                    &rows[0].name,
+                    "holds",
+                    &rows[other].name,
+                    rate_ratio(&report.rows, 0, other),
+                )
+            };
+            page.answer.extend((1..rows.len()).map(ratio));
+            knees::add(&mut page, &report.rows, bound, |_| String::new());
+            add_forest(&mut page, report, 0);
+        }
+        Some(bound) => {
+            page.answer = answer(report);
+            knees::add(&mut page, &report.rows, bound, |it| remark(report, it).to_owned());
+        }
+        None => {
+            page.answer = answer(report);
+            page.table(points(report));
+        }
     }
-    let found = words::findings(report);
-    if !found.is_empty() {
-        draft.heading("Found");
-        found.into_iter().for_each(|it| draft.text(it));
-    }
-    draft.heading("Points");
-    draft.table(tables::points(report));
-    if let Some(bound) = report.knee_bound_us {
-        draft.plots("Offered rates", knee(report, bound));
-        return draft.page;
+    if let Some(best) = report.best.first().filter(|_| !report.knobs.is_empty()) {
+        add_forest(&mut page, report, *best);
     }
     let lines = Lines::of(report);
     if let Some(lines) = &lines {
-        draft.plots(&format!("By {}", lines.knob), by_knob(lines));
+        page.plots(&format!("By {}", lines.knob), by_knob(lines));
     }
-    draft.plots("Throughput and latency", [throughput(report, lines.as_ref())]);
-    draft.page
+    if report.knee_bound().is_none() {
+        page.plots("Throughput and latency", [throughput(report, lines.as_ref())]);
+    }
+    page.with_runs(&rows)
+}
+
+pub(super) fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
+    let others = report.rows.iter().enumerate().filter(|it| it.0 != base);
+    let ratios =
+        others.map(|(index, row)| (row.name.clone(), rate_ratio(&report.rows, index, base)));
+    page.forest(format!("Rate, divided by that of {}", report.rows[base].name), ratios);
+}
+
+/// The best point, and those that are not told apart from it.
+fn answer(report: &SweepReport) -> Vec<String> {
+    let within = report.bound.map(|it| format!(" within a {it}")).unwrap_or_default();
+    let Some((first, others)) = report.best.split_first() else {
+        return vec![format!("No point is without errors{within}.")];
+    };
+    let row = &report.rows[*first];
+    let rate = row.means.rate.expect("the best has a rate");
+    let figure =
+        format!("{} requests a second{}{within}", digits(rate.mean), bracket(rate, digits));
+    if others.is_empty() {
+        return vec![format!("Best is {}: {figure}.", row.name)];
+    }
+    let names: Vec<&str> = report.best.iter().map(|it| report.rows[*it].name.as_str()).collect();
+    let first = if row.means.server_cpu_us_per_request.is_some() {
+        "The cheapest of them in CPU time"
+    } else {
+        "The first"
+    };
+    let why = if rate.count < 2 {
+        "one round cannot tell apart"
+    } else {
+        "no difference in rate is shown among"
+    };
+    vec![
+        format!("No single best: {why} {}.", names.join(", ")),
+        format!("{first} is {}: {figure}.", row.name),
+    ]
+}
+
+fn remark(report: &SweepReport, index: usize) -> &'static str {
+    let row = &report.rows[index];
+    match () {
+        () if row.refusal.is_some() => "refused",
+        () if report.best == [index] => "best",
+        () if report.best.contains(&index) => "among the best",
+        () if row.is_fit(report.bound) => "slower",
+        () if row.is_fit(None) || !row.searches.is_empty() => "too late",
+        () if row.rounds.is_empty() => "not measured",
+        () => "errors",
+    }
+}
+
+fn points(report: &SweepReport) -> Table {
+    let cells = |(index, row): (usize, &Row)| {
+        let [rate, p50, p99, p99_9, cpu] = Figure::ALL
+            .map(|it| or_absent(row.means.get(it), |found| tables::format_of(it)(found.mean)));
+        let reach =
+            row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned());
+        vec![
+            row.name.clone(),
+            rate,
+            reach,
+            p50,
+            p99,
+            p99_9,
+            cpu,
+            words::errors(&row.runs),
+            remark(report, index).to_owned(),
+        ]
+    };
+    let header =
+        ["", "req/s", "95 % interval", "p50", "p99", "p99.9", "CPU", "errors", Table::WORDS];
+    tables::table(
+        "Geometric means over the rounds",
+        &header,
+        report.rows.iter().enumerate().map(cells),
+    )
+}
+
+fn mean(row: &Row, figure: Figure) -> f64 {
+    row.means.get(figure).map_or(f64::NAN, |it| it.mean)
 }
 
 /// Points along a knob of numbers, a line for each value of the other knob.
@@ -55,7 +148,7 @@ struct Lines<'a> {
     knob: &'a str,
     scale: Scale,
     /// The lines by their names; the only line has an empty one.
-    lines: Vec<(String, Vec<(f64, &'a PointReport)>)>,
+    lines: Vec<(String, Vec<(f64, &'a Row)>)>,
 }
 
 impl<'a> Lines<'a> {
@@ -65,8 +158,8 @@ impl<'a> Lines<'a> {
         let knob = report.knobs.iter().find(|it| {
             it.values.len() > 1 && it.values.iter().all(|value| number(value).is_some())
         })?;
-        let mut lines: Vec<(String, Vec<(f64, &PointReport)>)> = Vec::new();
-        for point in &report.points {
+        let mut lines: Vec<(String, Vec<(f64, &Row)>)> = Vec::new();
+        for point in &report.rows {
             let Some(at) = point.knobs.get(&knob.name).and_then(|it| number(it)) else { continue };
             let mut others: Values = point.knobs.clone();
             others.remove(&knob.name);
@@ -82,10 +175,9 @@ impl<'a> Lines<'a> {
     }
 
     fn series(&self, name: &str, figure: Figure) -> Vec<Series> {
-        let line = |(other, points): &(String, Vec<(f64, &PointReport)>)| {
-            let values =
-                points.iter().map(|(at, it)| (*at, figure(&it.figures).unwrap_or(f64::NAN)));
-            solid(if other.is_empty() { name } else { other }, values.collect())
+        let line = |(other, points): &(String, Vec<(f64, &Row)>)| {
+            let values = points.iter().map(|(at, it)| (*at, mean(it, figure)));
+            solid(if self.lines.len() == 1 { name } else { other }, values.collect())
         };
         self.lines.iter().map(line).collect()
     }
@@ -111,8 +203,8 @@ fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
 
 fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
     let rate = axis("rate", "req/s", Scale::Linear);
-    let mut plots = vec![lines.plot("Rate", rate, lines.series("answered", RATE))];
-    let percentiles = [("p50", P50), ("p99", P99), ("p99.9", P99_9)];
+    let mut plots = vec![lines.plot("Rate", rate, lines.series("answered", Figure::Rate))];
+    let percentiles = [("p50", Figure::P50), ("p99", Figure::P99), ("p99.9", Figure::P99_9)];
     if lines.lines.len() == 1 {
         let series =
             percentiles.iter().rev().flat_map(|(name, figure)| lines.series(name, *figure));
@@ -124,28 +216,26 @@ fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
         }
     }
     let cpu = axis("CPU time per request", "us", Scale::Linear);
-    plots.push(lines.plot("CPU time of the server", cpu, lines.series("CPU time", CPU)));
+    plots.push(lines.plot("CPU time of the server", cpu, lines.series("CPU time", Figure::Cpu)));
     plots
 }
 
 /// p99 over the achieved rate, which shows how a target saturates.
 fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
-    let place = |it: &Figures| (RATE(it).unwrap_or(f64::NAN), P99(it).unwrap_or(f64::NAN));
+    let place = |it: &Row| (mean(it, Figure::Rate), mean(it, Figure::P99));
     let series = match lines {
         Some(lines) => lines
             .lines
             .iter()
             .map(|(other, points)| {
                 let name = format!("{}, {} rising", other, lines.knob);
-                let points = points.iter().map(|(_, it)| place(&it.figures));
+                let points = points.iter().map(|(_, it)| place(it));
                 solid(name.trim_start_matches(", "), points.collect())
             })
             .collect(),
-        None if report.points.len() <= LOOSE_POINTS_MAX => report
-            .points
-            .iter()
-            .map(|it| solid(words::knobs(&it.knobs), vec![place(&it.figures)]))
-            .collect(),
+        None if report.rows.len() <= LOOSE_POINTS_MAX => {
+            report.rows.iter().map(|it| solid(words::knobs(&it.knobs), vec![place(it)])).collect()
+        }
         None => Vec::new(),
     };
     readable(Plot {
@@ -155,54 +245,4 @@ fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
         series,
         marks: Vec::new(),
     })
-}
-
-/// The measurements at each rate during the search for the knees.
-fn knee(report: &SweepReport, bound: f64) -> Vec<Plot> {
-    let places = || report.points.iter().filter_map(|it| it.offered_rate);
-    let scale = scale_of(places());
-    let mut names: Vec<String> = Vec::new();
-    for point in &report.points {
-        let name = words::knobs(&point.knobs);
-        if !names.contains(&name) {
-            names.push(name);
-        }
-    }
-    let line = |name: &String, figure: Figure| {
-        let points = report.points.iter().filter(|it| words::knobs(&it.knobs) == *name);
-        let place = |it: &PointReport| {
-            (it.offered_rate.unwrap_or(f64::NAN), figure(&it.figures).unwrap_or(f64::NAN))
-        };
-        let mut places: Vec<(f64, f64)> = points.map(place).collect();
-        places.sort_by(|a, b| a.0.total_cmp(&b.0));
-        solid(if name.is_empty() { "measured" } else { name }, places)
-    };
-    let series = |figure: Figure| names.iter().map(move |it| line(it, figure)).collect::<Vec<_>>();
-    let (low, high) =
-        places().fold((f64::INFINITY, 0.0_f64), |(low, high), it| (low.min(it), high.max(it)));
-    let marks: Vec<Mark> = report
-        .knees
-        .iter()
-        .filter_map(|it| {
-            let label = format!("knee {}", words::knobs(&it.knobs)).trim_end().to_owned();
-            Some(Mark { at: it.outcome.knee.as_ref()?.offered, label })
-        })
-        .collect();
-    let plot = |title: &str, y, series| Plot {
-        title: title.to_owned(),
-        x: axis("offered rate", "req/s", scale),
-        y,
-        series,
-        marks: marks.clone(),
-    };
-    let mut latencies = series(P99_9);
-    latencies.push(dashed("bound", vec![(low, bound), (high, bound)]));
-    let mut achieved = series(RATE);
-    achieved.push(dashed("offered", vec![(low, low), (high, high)]));
-    let y = if scale == Scale::Log { Scale::Log } else { Scale::Linear };
-    let achieved_axis = axis("achieved rate", "req/s", y);
-    vec![
-        readable(plot("p99.9 at offered rates", latency_axis("p99.9"), latencies)),
-        plot("Achieved at offered rates", achieved_axis, achieved),
-    ]
 }

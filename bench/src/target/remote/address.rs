@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `resp=3` | connections begin with `HELLO 3` |
 //! | `consistency=LEVEL` | connections begin with `GRIDKV CONSISTENCY LEVEL` |
+//! | `slots=yes`, `slots=no` | whether each request goes to the primary of its slot. Default: in clusters of Redis and Valkey |
 //! | `wait=N` | each write is followed by `WAIT N`, and done when so many replicas have it |
 //! | `peers=HOST:PORT,...` | the processor time of these servers counts with the target's |
 //! | `ca=FILE` | `resps`: trust the certificates of this file (PEM) instead of the system's |
@@ -49,6 +50,13 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
+    /// The server at `HOST:PORT`.
+    pub(super) fn at(server: &str) -> Result<Self, Failure> {
+        let host = server.rsplit_once(':').map_or(server, |it| it.0);
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Ok(Self { address: resolve(server)?.into(), host })
+    }
+
     fn at_path(path: &str) -> io::Result<Self> {
         Ok(Self { address: SockAddr::unix(path)?, host: String::new() })
     }
@@ -85,6 +93,10 @@ pub(super) struct Address {
     /// The commands with which each connection begins.
     pub(super) greeting: Vec<Vec<u8>>,
     pub(super) readiness: Readiness,
+    /// Whether slots are followed; `None` leaves that to the kind of the server.
+    pub(super) follows_slots: Option<bool>,
+    /// The endpoint of each slot; empty unless slots are followed.
+    pub(super) owners: Vec<u16>,
 }
 
 /// Which of several servers accept clients: at first all of them.
@@ -118,6 +130,7 @@ struct Manner {
     peers: Vec<SocketAddr>,
     ca: Option<String>,
     is_insecure: bool,
+    follows_slots: Option<bool>,
 }
 
 impl Address {
@@ -141,9 +154,7 @@ impl Address {
                 endpoints.push(Endpoint::at_path(server).map_err(|why| wrong(&why.to_string()))?);
                 continue;
             }
-            let host = server.rsplit_once(':').map_or(server, |it| it.0);
-            let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-            endpoints.push(Endpoint { address: resolve(server)?.into(), host });
+            endpoints.push(Endpoint::at(server)?);
         }
         let is_tls = scheme == "resps";
         if !is_tls && (manner.ca.is_some() || manner.is_insecure) {
@@ -165,6 +176,21 @@ impl Address {
             peers: manner.peers,
             wait: manner.wait,
             readiness: Readiness::default(),
+            follows_slots: manner.follows_slots,
+            owners: Vec::new(),
+        })
+    }
+
+    /// The number of servers that can take the place of a connection's, including that one.
+    pub(super) fn alternative_count(&self) -> usize {
+        if self.owners.is_empty() { self.endpoints.len() } else { 1 }
+    }
+
+    /// The endpoint that a cluster names; it may leave out the host.
+    pub(super) fn endpoint_at(&self, host: &str, port: u16) -> Option<usize> {
+        self.endpoints.iter().position(|it| {
+            (host.is_empty() || it.host == host)
+                && it.address.as_socket().is_some_and(|it| it.port() == port)
         })
     }
 
@@ -180,7 +206,8 @@ impl Manner {
         let mut manner = Self::default();
         for option in query.split('&').filter(|it| !it.is_empty()) {
             let wrong = || {
-                let known = "resp=3, consistency=, wait=, peers=, ca= and insecure=yes are known";
+                let known =
+                    "resp=3, consistency=, slots=, wait=, peers=, ca= and insecure=yes are known";
                 resolve_failure(url, &format!("`{option}` is no option of a target: {known}"))
             };
             let (name, value) = option.split_once('=').ok_or_else(wrong)?;
@@ -194,6 +221,7 @@ impl Manner {
                 ("consistency", _) => manner.consistency = Some(value.to_owned()),
                 ("resp", "2") => manner.is_resp3 = false,
                 ("resp", "3") => manner.is_resp3 = true,
+                ("slots", "yes" | "no") => manner.follows_slots = Some(value == "yes"),
                 ("ca", _) => manner.ca = Some(value.to_owned()),
                 ("insecure", "yes") => manner.is_insecure = true,
                 _ => return Err(wrong()),

@@ -21,7 +21,7 @@ use super::address::{Address, Endpoint, Protocol};
 use super::encode::{encode, encode_set, encode_wait};
 use super::memcached;
 use super::tls::Stream;
-use crate::workload::{CommandTemplate, Operation, Request, ValueId};
+use crate::workload::{CommandTemplate, Generator, Operation, Pick};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -33,6 +33,8 @@ const INPUT_BYTES: usize = 64 * 1024;
 pub(super) enum Stage {
     /// A command of the greeting.
     Greeting,
+    /// The `ASKING` before a request whose slot is moving.
+    Asking,
     /// A whole request.
     Whole,
     /// The read of a read-modify-write.
@@ -46,20 +48,32 @@ pub(super) struct Sent {
     /// Its intended start.
     pub(super) started_at: Instant,
     pub(super) sent_at: Instant,
-    pub(super) operation: Operation,
+    pub(super) pick: Pick,
     pub(super) stage: Stage,
-    pub(super) key_index: u64,
-    pub(super) value_id: ValueId,
-    pub(super) time_to_live: Option<Duration>,
+    /// How often a cluster has sent it to another node.
+    pub(super) redirect_count: u8,
 }
 
 impl Sent {
+    /// A request of the workload, or its first half.
+    #[inline]
+    pub(super) fn new(pick: Pick, started_at: Instant, sent_at: Instant) -> Self {
+        let is_first_half = pick.operation == Operation::ReadModifyWrite;
+        let stage = if is_first_half { Stage::Read } else { Stage::Whole };
+        Self { started_at, sent_at, pick, stage, redirect_count: 0 }
+    }
+
+    /// Whether it is a request of the workload.
+    pub(super) fn is_counted(&self) -> bool {
+        !matches!(self.stage, Stage::Greeting | Stage::Asking)
+    }
+
     fn is_write(&self) -> bool {
         match self.stage {
-            Stage::Greeting | Stage::Read => false,
+            Stage::Greeting | Stage::Asking | Stage::Read => false,
             Stage::Write => true,
             Stage::Whole => !matches!(
-                self.operation,
+                self.pick.operation,
                 Operation::Get | Operation::Scan | Operation::Exists | Operation::Command(_)
             ),
         }
@@ -95,6 +109,8 @@ pub(super) struct Connection {
     commands: Arc<[CommandTemplate]>,
     /// Whether the reply to the oldest write has arrived, but not that to its WAIT.
     is_front_written: bool,
+    /// Whether the next reply is that to the WAIT after a write that was refused.
+    skips_reply: bool,
     output: Vec<u8>,
     written: usize,
     scanner: ReplyScanner,
@@ -158,6 +174,7 @@ impl Connection {
             address: Arc::clone(address),
             commands: Arc::clone(commands),
             is_front_written: false,
+            skips_reply: false,
             output: Vec::new(),
             written: 0,
             scanner: ReplyScanner::new(),
@@ -167,15 +184,9 @@ impl Connection {
         };
         for command in &address.greeting {
             connection.output.extend_from_slice(command);
-            connection.in_flight.push_back(Sent {
-                started_at: now,
-                sent_at: now,
-                operation: Operation::Get,
-                stage: Stage::Greeting,
-                key_index: 0,
-                value_id: ValueId::default(),
-                time_to_live: None,
-            });
+            connection
+                .in_flight
+                .push_back(Sent { stage: Stage::Greeting, ..Sent::new(Pick::NONE, now, now) });
         }
         Ok(connection)
     }
@@ -194,47 +205,28 @@ impl Connection {
 
     /// Appends a request, to be sent by [`Connection::flush`].
     #[inline]
-    pub(super) fn push(&mut self, request: &Request<'_>, started_at: Instant, sent_at: Instant) {
-        match self.address.protocol {
-            Protocol::Resp => encode(&mut self.output, request, &self.commands),
-            Protocol::Memcached => memcached::encode(&mut self.output, request),
-        }
-        let is_first_half = request.operation == Operation::ReadModifyWrite;
-        self.sent(Sent {
-            started_at,
-            sent_at,
-            operation: request.operation,
-            stage: if is_first_half { Stage::Read } else { Stage::Whole },
-            key_index: request.key_index,
-            value_id: request.value_id,
-            time_to_live: request.time_to_live,
-        });
-    }
-
-    /// Appends the write of a read-modify-write whose read was answered.
-    pub(super) fn push_write(&mut self, read: &Sent, key: &[u8], value: &[u8]) {
-        let time_to_live = read.time_to_live;
-        match self.address.protocol {
-            Protocol::Resp => encode_set(&mut self.output, key, value, time_to_live),
-            Protocol::Memcached => {
-                memcached::encode_store(&mut self.output, b"set ", key, value, time_to_live);
+    pub(super) fn push(&mut self, sent: Sent, requests: &mut Generator) {
+        let (request, out) = (requests.request(sent.pick), &mut self.output);
+        let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);
+        match (self.address.protocol, sent.stage) {
+            (_, Stage::Asking) => out.extend_from_slice(b"*1\r\n$6\r\nASKING\r\n"),
+            (Protocol::Resp, Stage::Write) => encode_set(out, key, value, time_to_live),
+            (Protocol::Memcached, Stage::Write) => {
+                memcached::encode_store(out, b"set ", key, value, time_to_live);
             }
+            (Protocol::Resp, _) => encode(out, &request, &self.commands),
+            (Protocol::Memcached, _) => memcached::encode(out, &request),
         }
-        self.sent(Sent { stage: Stage::Write, ..*read });
-    }
-
-    #[inline]
-    fn sent(&mut self, sent: Sent) {
         if let Some(replicas) = self.address.wait.filter(|_| sent.is_write()) {
             encode_wait(&mut self.output, replicas);
         }
         self.in_flight.push_back(sent);
     }
 
-    /// Sets the start of all outstanding requests, which are one batch.
+    /// Sets the start of the latest `count` requests, which are one batch.
     #[inline]
-    pub(super) fn start_batch(&mut self, now: Instant) {
-        for sent in &mut self.in_flight {
+    pub(super) fn start_batch(&mut self, count: usize, now: Instant) {
+        for sent in self.in_flight.iter_mut().rev().take(count) {
             sent.started_at = now;
             sent.sent_at = now;
         }
@@ -320,11 +312,18 @@ impl Connection {
             let Some(mut reply) = scanned else { return Ok(None) };
             self.taken += reply.len;
             let Some(replicas) = self.address.wait else { return Ok(Some(reply)) };
+            if std::mem::take(&mut self.skips_reply) {
+                continue;
+            }
             if !self.in_flight.front().is_some_and(Sent::is_write) {
                 return Ok(Some(reply));
             }
             if !self.is_front_written {
-                // If the write was refused, too few replicas have it, and WAIT reports that.
+                // WAIT is about earlier writes then, and succeeds.
+                if reply.kind == ReplyKind::Error {
+                    self.skips_reply = true;
+                    return Ok(Some(reply));
+                }
                 self.is_front_written = true;
                 continue;
             }

@@ -2,11 +2,12 @@
 //!
 //! In a closed loop a connection gets a new batch of requests when all replies to the last one have
 //! arrived. In an open loop a due request goes to the connection that has had room for the longest.
-//! Due requests wait if there is no room, and their latency includes the wait.
+//! Due requests wait if there is no room, and their latency includes the wait. See `lanes` for clusters.
 //!
 //! # Invariants
 //!
-//! - A request counts if its intended start is within the measurement, however late its reply is.
+//! - A request's latency counts if its intended start is within the measurement, however late its reply is. In the
+//!   rate it counts if its reply is.
 //! - The clock is read after the work that it times: after the batch is encoded, and after the
 //!   replies are read.
 //! - A request that is given up, because its connection ended or its time was over, keeps its
@@ -17,7 +18,8 @@
 //! A thread that sleeps until the next start wakes tens of microseconds late, which would count as
 //! latency of the target. So it polls whenever the next start is near.
 
-use std::collections::VecDeque;
+mod reconnecting;
+
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +31,10 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 
+use self::reconnecting::Trouble;
 use super::address::Address;
 use super::connection::{Connection, Received, Sent, Stage};
+use super::lanes::Lanes;
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::{Answer, Recorder, Sample};
@@ -47,13 +51,14 @@ const TICK: Duration = Duration::from_millis(20);
 /// earlier.
 const POLL_BEFORE_START: Duration = Duration::from_millis(2);
 
-/// Time limit for a connection to become usable.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Pause after none of the servers could be reached.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-
 const EVENTS_MAX: usize = 1024;
+
+/// Most requests of an open loop that are drawn and wait for a connection. Beyond that a node that is behind delays the
+/// requests for others, too.
+const QUEUED_MAX: usize = 1 << 16;
+
+/// How often a request follows a cluster to another node.
+const REDIRECT_COUNT_MAX: u8 = 5;
 
 /// The low bits of an event's data are a connection's index.
 const INDEX_BITS: u32 = 32;
@@ -97,17 +102,6 @@ pub(super) struct Outcome {
     pub(super) wall: Duration,
 }
 
-/// The state of a connection whose server could not be reached, or has closed it.
-#[derive(Clone, Debug, Default)]
-struct Trouble {
-    /// Number of attempts since the last reply.
-    attempts: usize,
-    /// The time and the text of the first error.
-    first: Option<(Instant, String)>,
-    /// The time of the next attempt, after all servers were tried.
-    retry_at: Option<Instant>,
-}
-
 pub(super) struct Driver<'a> {
     plan: Plan,
     /// By connection.
@@ -118,12 +112,13 @@ pub(super) struct Driver<'a> {
     /// Set when any thread fails.
     stop: &'a AtomicBool,
     epoll: OwnedFd,
-    /// Connections with room for requests, the one that waits for the longest first.
-    ready: VecDeque<usize>,
+    lanes: Lanes,
     /// Connections with requests that were not written yet.
     unflushed: Vec<usize>,
     in_flight: usize,
     measured: u64,
+    /// Time in which it has polled without finding any work.
+    polled: Duration,
     progress_at: Instant,
     finished_at: Instant,
     /// The last time when connections were checked that are late or have to be replaced.
@@ -136,10 +131,11 @@ impl<'a> Driver<'a> {
         let epoll = epoll::create(CreateFlags::CLOEXEC).map_err(generator("epoll_create"))?;
         let now = Instant::now();
         let mut driver = Self {
-            ready: VecDeque::with_capacity(plan.connections.len()),
+            lanes: Lanes::new(&plan.address),
             unflushed: Vec::with_capacity(plan.connections.len()),
             in_flight: 0,
             measured: 0,
+            polled: Duration::ZERO,
             progress_at: now,
             finished_at: now,
             looked_at: now,
@@ -177,7 +173,7 @@ impl<'a> Driver<'a> {
             recorder: self.recorder,
             failure,
             finished_at: self.finished_at,
-            cpu: thread_cpu_time().saturating_sub(cpu_before),
+            cpu: thread_cpu_time().saturating_sub(cpu_before + self.polled),
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait_before),
             wall: now - start,
         }
@@ -185,8 +181,10 @@ impl<'a> Driver<'a> {
 
     fn drive(&mut self) -> Result<(), Failure> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
+        let mut idle_since = None;
         while !self.stop.load(Ordering::Relaxed) {
-            let now = Instant::now();
+            let (now, in_flight) = (Instant::now(), self.in_flight);
+            self.polled += idle_since.map_or(Duration::ZERO, |since| now - since);
             let is_sending = self.is_sending(now);
             if is_sending {
                 self.send(now)?;
@@ -203,7 +201,10 @@ impl<'a> Driver<'a> {
                     requests: self.in_flight,
                 });
             }
-            self.wait(&mut events, self.sleep(now, is_sending))?;
+            let sleep = self.sleep(now, is_sending);
+            self.wait(&mut events, sleep)?;
+            idle_since = (sleep.is_zero() && events.is_empty() && self.in_flight == in_flight)
+                .then_some(now);
             for event in events.drain(..) {
                 self.on_event(event)?;
             }
@@ -215,53 +216,22 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Gives up connections that are late, and retries those that were given up.
-    fn look_after(&mut self, now: Instant) -> Result<(), Failure> {
-        for index in 0..self.plan.connections.len() {
-            let connection = &self.plan.connections[index];
-            if self.troubles[index].retry_at.is_some_and(|at| now >= at) {
-                self.reconnect(index)?;
-                continue;
-            }
-            if connection.is_usable() && connection.in_flight.is_empty() && !self.is_welcome(index)
-            {
-                self.replace(index)?;
-                continue;
-            }
-            let is_late = |limit| {
-                let oldest = connection.in_flight.front();
-                oldest.is_some_and(|it| now.saturating_duration_since(it.sent_at) > limit)
-            };
-            let age = now.saturating_duration_since(connection.opened_at);
-            if !connection.is_usable() && !self.is_resting(index) && age > GREETING_TIMEOUT {
-                self.lose(index, "it does not answer")?;
-                continue;
-            }
-            if let Some(limit) = self.plan.request_timeout.filter(|limit| is_late(*limit)) {
-                self.lose(index, &format!("no reply for {} s", limit.as_secs_f64()))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether connection `index` has ended, and was not replaced yet.
-    fn is_resting(&self, index: usize) -> bool {
-        self.troubles[index].retry_at.is_some()
-    }
-
     fn is_sending(&self, now: Instant) -> bool {
+        let has_queued = self.lanes.queued_count() > 0;
         match (self.plan.end, &self.plan.schedule) {
-            (End::After(count), _) => self.measured < count,
+            (End::After(count), None) => self.measured < count,
+            (End::After(count), Some(_)) => self.measured < count || has_queued,
             (End::At(end), None) => now < end,
             (End::At(end), Some(schedule)) => {
-                now < end || (schedule.next_at() < end && now < end + BACKLOG_DRAIN_MAX)
+                let is_behind = has_queued || schedule.next_at() < end;
+                now < end || (is_behind && now < end + BACKLOG_DRAIN_MAX)
             }
         }
     }
 
     fn sleep(&self, now: Instant, is_sending: bool) -> Duration {
         match &self.plan.schedule {
-            Some(schedule) if is_sending && !self.ready.is_empty() => {
+            Some(schedule) if is_sending && self.lanes.has_ready() => {
                 let gap = schedule.next_at().saturating_duration_since(now);
                 gap.saturating_sub(POLL_BEFORE_START).min(TICK)
             }
@@ -281,63 +251,86 @@ impl<'a> Driver<'a> {
         if self.plan.schedule.is_some() {
             return self.send_due(now);
         }
-        while let Some(index) = self.ready.pop_front() {
-            let batch = self.batch_len(now);
-            if batch == 0 {
-                self.ready.push_front(index);
-                break;
+        for lane in 0..self.lanes.count() {
+            while let Some(&index) = self.lanes.ready(lane).front() {
+                let batch = self.draw_batch(lane, now);
+                if batch == 0 {
+                    break;
+                }
+                self.lanes.ready(lane).pop_front();
+                let connection = &mut self.plan.connections[index];
+                connection.is_ready = false;
+                for (pick, _) in std::iter::from_fn(|| self.lanes.take(lane)).take(batch) {
+                    connection.push(Sent::new(pick, now, now), &mut self.plan.requests);
+                }
+                self.in_flight += batch;
+                let start = Instant::now();
+                connection.start_batch(batch, start);
+                if start >= self.plan.measure_at {
+                    self.measured += batch as u64;
+                }
+                self.flush(index)?;
             }
-            let connection = &mut self.plan.connections[index];
-            connection.is_ready = false;
-            for _ in 0..batch {
-                connection.push(&self.plan.requests.draw(), now, now);
-            }
-            self.in_flight += batch;
-            let start = Instant::now();
-            connection.start_batch(start);
-            if start >= self.plan.measure_at {
-                self.measured += batch as u64;
-            }
-            self.flush(index)?;
         }
         Ok(())
     }
 
-    /// The size of the next batch: the last ones may be smaller if a number of requests is
-    /// measured.
-    fn batch_len(&self, now: Instant) -> usize {
-        match self.plan.end {
-            // A batch during warm-up may still become part of the measurement, so it is limited,
-            // too.
-            End::After(count) => {
-                let left = usize::try_from(count - self.measured).unwrap_or(usize::MAX);
-                self.plan.pipeline.min(left)
-            }
+    /// Draws requests until a lane has a batch, and returns its size. It is smaller at the end of a number of requests, and
+    /// while other lanes are behind.
+    fn draw_batch(&mut self, lane: usize, now: Instant) -> usize {
+        let left = match self.plan.end {
+            // A batch during warm-up may still become part of the measurement, so it is limited, too.
+            End::After(count) => usize::try_from(count - self.measured).unwrap_or(usize::MAX),
             End::At(end) if now >= end => 0,
-            End::At(_) => self.plan.pipeline,
+            End::At(_) => usize::MAX,
+        };
+        let pipeline = self.plan.pipeline;
+        let queued_max = left.min(pipeline.saturating_mul(self.plan.connections.len()));
+        while self.lanes.queued_in(lane) < pipeline && self.lanes.queued_count() < queued_max {
+            self.lanes.draw(&mut self.plan.requests, now);
         }
+        self.lanes.queued_in(lane).min(pipeline).min(left)
     }
 
     fn send_due(&mut self, now: Instant) -> Result<(), Failure> {
         while let Some(intended_at) = self.next_start(now)
-            && let Some(index) = self.ready.pop_front()
+            && self.lanes.queued_count() < QUEUED_MAX
         {
-            let connection = &mut self.plan.connections[index];
-            if connection.is_flushed() {
-                self.unflushed.push(index);
-            }
-            connection.push(&self.plan.requests.draw(), intended_at, now);
-            self.in_flight += 1;
-            connection.is_ready = connection.in_flight.len() < self.plan.pipeline;
-            if connection.is_ready {
-                self.ready.push_back(index);
-            }
-            if intended_at >= self.plan.measure_at {
-                self.measured += 1;
-                self.recorder.send_delays.record(now - intended_at);
-            }
+            self.lanes.draw(&mut self.plan.requests, intended_at);
+            self.measured += u64::from(intended_at >= self.plan.measure_at);
             self.advance_schedule();
         }
+        for lane in 0..self.lanes.count() {
+            while let Some(&index) = self.lanes.ready(lane).front()
+                && let Some((pick, intended_at)) = self.lanes.take(lane)
+            {
+                self.lanes.ready(lane).pop_front();
+                self.push(index, Sent::new(pick, intended_at, now));
+                self.in_flight += 1;
+                let connection = &mut self.plan.connections[index];
+                connection.is_ready = connection.in_flight.len() < self.plan.pipeline;
+                if connection.is_ready {
+                    self.lanes.ready(lane).push_back(index);
+                }
+                if intended_at >= self.plan.measure_at {
+                    self.recorder.send_delays.record(now - intended_at);
+                }
+            }
+        }
+        self.flush_pushed()
+    }
+
+    /// Appends a request to a connection, to be written by [`Self::flush_pushed`].
+    #[inline]
+    fn push(&mut self, index: usize, sent: Sent) {
+        let connection = &mut self.plan.connections[index];
+        if connection.is_flushed() {
+            self.unflushed.push(index);
+        }
+        connection.push(sent, &mut self.plan.requests);
+    }
+
+    fn flush_pushed(&mut self) -> Result<(), Failure> {
         while let Some(index) = self.unflushed.pop() {
             self.flush(index)?;
         }
@@ -360,6 +353,13 @@ impl<'a> Driver<'a> {
 
     /// Counts the requests that were due and not sent, with their waits so far.
     fn count_unsent(&mut self, now: Instant) {
+        for lane in (0..self.lanes.count()).filter(|_| self.plan.schedule.is_some()) {
+            while let Some((_, intended_at)) = self.lanes.take(lane) {
+                if intended_at >= self.plan.measure_at {
+                    self.recorder.record_unsent(now - intended_at);
+                }
+            }
+        }
         while let Some(intended_at) = self.next_start(now) {
             if intended_at >= self.plan.measure_at {
                 self.measured += 1;
@@ -446,24 +446,42 @@ impl<'a> Driver<'a> {
                 if sent.stage == Stage::Greeting {
                     return Err(Failure::Refused { target: self.plan.address.name(), text });
                 }
+                if self.follow(sent, &text) {
+                    continue;
+                }
                 self.recorder.errors.first_error_reply.get_or_insert(text);
             }
             self.on_answer(index, sent, answer, now);
         }
         self.progress_at = now;
         self.offer(index);
-        // The second halves of read-modify-writes, or output of the TLS session.
+        self.flush_pushed()?;
+        // Output of the TLS session.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
+    }
+
+    /// Sends a request to another node, if `error` says so. Its latency goes on.
+    fn follow(&mut self, sent: Sent, error: &str) -> bool {
+        let Some(redirect) = self.lanes.redirect(error, &self.plan.address) else { return false };
+        let is_fit = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
+        let found = self.plan.connections.iter().position(is_fit);
+        let Some(index) = found.filter(|it| !self.is_resting(*it)) else { return false };
+        if sent.redirect_count == REDIRECT_COUNT_MAX {
+            return false;
+        }
+        if redirect.is_ask {
+            self.push(index, Sent { stage: Stage::Asking, ..sent });
+        }
+        self.push(index, Sent { redirect_count: sent.redirect_count + 1, ..sent });
+        true
     }
 
     #[inline]
     fn on_answer(&mut self, index: usize, sent: Sent, answer: Answer, now: Instant) {
         match sent.stage {
-            Stage::Greeting => return,
+            Stage::Greeting | Stage::Asking => return,
             Stage::Read if answer != Answer::Refused => {
-                let (key, value) = self.plan.requests.key_and_value(sent.key_index, sent.value_id);
-                self.plan.connections[index].push_write(&sent, key, value);
-                return;
+                return self.push(index, Sent { stage: Stage::Write, ..sent });
             }
             Stage::Whole | Stage::Read | Stage::Write => {}
         }
@@ -473,14 +491,14 @@ impl<'a> Driver<'a> {
 
     #[inline]
     fn record(&mut self, sent: &Sent, answer: Answer, now: Instant) {
-        if sent.started_at < self.plan.measure_at {
-            return;
-        }
         let service =
             self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent.sent_at));
         let response = now.saturating_duration_since(sent.started_at);
         let sample = Sample { ended_at: now, response, service };
-        self.recorder.record_sample(sent.operation, sample, answer);
+        if sent.started_at < self.plan.measure_at {
+            return self.recorder.record_end(sample, answer);
+        }
+        self.recorder.record_sample(sent.pick.operation, sample, answer);
         self.finished_at = now;
     }
 
@@ -494,15 +512,8 @@ impl<'a> Driver<'a> {
         };
         if has_room && is_welcome && !connection.is_ready && connection.is_usable() {
             connection.is_ready = true;
-            self.ready.push_back(index);
+            self.lanes.ready(connection.endpoint).push_back(index);
         }
-    }
-
-    /// Whether the server of connection `index` accepts clients, or none does.
-    fn is_welcome(&self, index: usize) -> bool {
-        let Address { readiness, endpoints, .. } = &*self.plan.address;
-        readiness.is_set(self.plan.connections[index].endpoint)
-            || !(0..endpoints.len()).any(|it| readiness.is_set(it))
     }
 
     fn protocol(&self, cause: String) -> Failure {
@@ -512,79 +523,9 @@ impl<'a> Driver<'a> {
     /// Counts the outstanding requests of a connection as unanswered.
     fn give_up(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
-        for sent in in_flight.iter().filter(|it| it.stage != Stage::Greeting) {
+        for sent in in_flight.iter().filter(|it| it.is_counted()) {
             self.in_flight -= 1;
             self.record(sent, Answer::Unanswered, now);
-        }
-    }
-
-    /// Replaces a connection that has ended by one to the next server. If it has ended without any
-    /// reply, this counts as a failed attempt.
-    fn lose(&mut self, index: usize, cause: &str) -> Result<(), Failure> {
-        let now = Instant::now();
-        self.recorder.errors.lost_connections += 1;
-        self.give_up(index, now);
-        self.fail(index, cause, now)
-    }
-
-    fn fail(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), Failure> {
-        self.forsake(index);
-        let connection = &self.plan.connections[index];
-        let trouble = &mut self.troubles[index];
-        let is_first = trouble.first.is_none();
-        let (since, first) = trouble.first.get_or_insert_with(|| (now, cause.to_owned())).clone();
-        trouble.attempts += usize::from(!is_first || !connection.has_replied);
-        let server_count = self.plan.address.endpoints.len();
-        if trouble.attempts > 0 && trouble.attempts.is_multiple_of(server_count) {
-            if now - since >= self.plan.reconnect_for {
-                let again = if is_first {
-                    "it ends connections without a reply".to_owned()
-                } else {
-                    cause.to_owned()
-                };
-                let target = self.plan.address.name();
-                return Err(Failure::Died { target, cause: first, again });
-            }
-            trouble.retry_at = Some(now + RETRY_PAUSE);
-            return Ok(());
-        }
-        self.reconnect(index)
-    }
-
-    /// Removes a connection from all lists, and stops its events.
-    fn forsake(&mut self, index: usize) {
-        self.ready.retain(|&it| it != index);
-        self.unflushed.retain(|&it| it != index);
-        let connection = &mut self.plan.connections[index];
-        let _ = epoll::delete(&self.epoll, &connection.stream.socket);
-        connection.is_ready = false;
-    }
-
-    /// Replaces a connection to a server that does not accept clients any more. It has no
-    /// outstanding requests.
-    fn replace(&mut self, index: usize) -> Result<(), Failure> {
-        self.forsake(index);
-        self.reconnect(index)
-    }
-
-    /// Connects to the next server that accepts clients.
-    fn reconnect(&mut self, index: usize) -> Result<(), Failure> {
-        self.troubles[index].retry_at = None;
-        let Address { readiness, endpoints, .. } = &*self.plan.address;
-        let before = self.plan.connections[index].endpoint;
-        let mut others = (1..=endpoints.len()).map(|step| (before + step) % endpoints.len());
-        let endpoint = others.clone().find(|it| readiness.is_set(*it)).or_else(|| others.next());
-        let endpoint = endpoint.expect("there is a server");
-        match Connection::start(&self.plan.address, &self.plan.commands, endpoint) {
-            Ok(connection) => {
-                self.plan.connections[index] = connection;
-                self.watch(index)
-            }
-            Err(error) => {
-                self.plan.connections[index].endpoint = endpoint;
-                self.plan.connections[index].has_replied = false;
-                self.fail(index, &error.to_string(), Instant::now())
-            }
         }
     }
 

@@ -13,6 +13,7 @@ const WAIT_MILLIS: &[u8] = b"1000";
 #[inline]
 pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CommandTemplate]) {
     match request.operation {
+        _ if !request.recorded.is_empty() => out.extend_from_slice(request.recorded),
         Operation::Get | Operation::ReadModifyWrite => encode_command(out, &[b"GET", request.key]),
         Operation::Set | Operation::Insert => {
             encode_set(out, request.key, request.value, request.time_to_live);
@@ -57,7 +58,6 @@ pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::ValueId;
 
     fn text(operation: Operation, time_to_live: Option<Duration>) -> String {
         let rows = [b"k".to_vec(), b"l".to_vec()];
@@ -66,7 +66,7 @@ mod tests {
             key_index: 1,
             key: b"k",
             value: b"v",
-            value_id: ValueId::default(),
+            recorded: &[],
             rows: &rows,
             time_to_live,
         };

@@ -158,7 +158,7 @@ mod tests {
             key_index: 1,
             key: b"k",
             value: b"abc",
-            value_id: crate::workload::ValueId::default(),
+            recorded: &[],
             rows: &[],
             time_to_live: Some(Duration::from_millis(1500)),
         };

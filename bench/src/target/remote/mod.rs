@@ -1,15 +1,20 @@
 //! Servers with RESP, or the text protocol of memcached.
 
 mod address;
+pub mod agent;
 mod connection;
+mod discovery;
 mod driver;
 mod encode;
+mod lanes;
+mod like;
 mod memcached;
 mod probe;
 mod tls;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -31,10 +36,11 @@ use crate::pace::{Schedule, ThreadShare};
 use crate::proc::{CpuTime, ServerProcess, online_cpus};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
-use crate::timeline::{Timeline, TimelinePoint};
-use crate::workload::{CommandTemplate, Generator, Part, Workload};
+use crate::timeline::Timeline;
+use crate::workload::{CommandTemplate, Generator, Operation, Part, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
+pub use like::Likeness;
 
 /// Number of outstanding requests on each connection of the load phase.
 const LOADING_PIPELINE: usize = 64;
@@ -44,7 +50,11 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Servers at an address.
 pub struct RemoteTarget {
+    url: String,
     address: Arc<Address>,
+    program: Option<String>,
+    /// This machine among those that share the load.
+    machine: ThreadShare,
     workload: Workload,
     options: MeasureOptions,
     server: Option<ServerProcess>,
@@ -58,7 +68,7 @@ pub type OnTick = Box<dyn FnMut(Duration)>;
 
 struct Round {
     recorder: Recorder,
-    timeline: Vec<TimelinePoint>,
+    timeline: Arc<Timeline>,
     window: Duration,
     failure: Option<Failure>,
     /// CPU time of the server during the measurement, and its waits for a CPU.
@@ -69,11 +79,15 @@ struct Round {
 
 /// The work of the load threads in a round.
 #[derive(Clone, Copy)]
-struct Task {
+struct Task<'a> {
     warmup: Duration,
     /// `None` if a number of requests is measured.
     duration: Option<Duration>,
     goal: Goal,
+    /// Ends it early.
+    is_cancelled: &'a AtomicBool,
+    /// Called when all connections are open; the load begins when it returns.
+    begin: &'a dyn Fn() -> io::Result<()>,
 }
 
 impl RemoteTarget {
@@ -84,17 +98,10 @@ impl RemoteTarget {
     ///
     /// When none answers, or the address or the workload is not supported.
     pub fn open(url: &str, workload: Workload, options: MeasureOptions) -> Result<Self, Failure> {
-        let address = Arc::new(Address::parse(url)?);
+        check(&Address::parse(url)?, &workload)?;
+        let (address, program) = discovery::discover(url)?;
         check(&address, &workload)?;
-        let answers = (0..address.endpoints.len()).map(|it| Probe::open(&address, it));
-        // A member of a cluster may be away; if all are, the error of the first is returned.
-        let mut failures = Vec::new();
-        for answer in answers {
-            failures.extend(answer.err());
-        }
-        if failures.len() == address.endpoints.len() {
-            return Err(failures.swap_remove(0));
-        }
+        let address = Arc::new(address);
         let servers = address.endpoints.iter().map(|it| match it.path() {
             Some(path) => ServerProcess::at_path(path),
             None => it.address.as_socket().and_then(ServerProcess::find),
@@ -108,6 +115,9 @@ impl RemoteTarget {
             None => server.as_ref().map(free_cpus).unwrap_or_default(),
         };
         Ok(Self {
+            url: url.to_owned(),
+            program,
+            machine: ThreadShare { thread: 0, thread_count: 1 },
             address,
             workload,
             options,
@@ -135,7 +145,13 @@ impl RemoteTarget {
         let before = resident();
         let thread_count = self.options.threads as u64;
         let goal = Goal::Loading(self.workload.key_count);
-        let task = Task { warmup: Duration::ZERO, duration: None, goal };
+        let task = Task {
+            warmup: Duration::ZERO,
+            duration: None,
+            goal,
+            is_cancelled: interrupt::flag(),
+            begin: &|| Ok(()),
+        };
         let round = self.run_threads(task, |thread, _, _| {
             let keys = self.workload.loading_range(thread as u64, thread_count);
             let end = End::After(keys.end - keys.start);
@@ -189,15 +205,20 @@ impl RemoteTarget {
         })
     }
 
+    /// The connections of this machine. Each thread has one at least, and one to each primary if slots are followed.
+    fn connection_count(&self) -> usize {
+        let lane_count = self.address.endpoints.len() / self.address.alternative_count();
+        let share = share_of(self.options.connections as u64, self.machine) as usize;
+        share.max(self.options.threads * lane_count)
+    }
+
     fn connect_all(&self) -> Result<Vec<Vec<Connection>>, Failure> {
         allow_open_files();
-        let (threads, connections) = (self.options.threads, self.options.connections);
-        let commands = self.workload.commands.clone().into();
-        // There are no threads without a connection.
-        let count = connections.max(threads);
+        let (threads, commands) = (self.options.threads, self.workload.commands.clone().into());
         let mut all: Vec<Vec<Connection>> = (0..threads).map(|_| Vec::new()).collect();
-        for index in 0..count {
-            all[index % threads].push(self.connect(&commands, index)?);
+        for index in 0..self.connection_count() {
+            let server = if self.address.owners.is_empty() { index } else { index / threads };
+            all[index % threads].push(self.connect(&commands, server)?);
         }
         Ok(all)
     }
@@ -210,7 +231,7 @@ impl RemoteTarget {
     ) -> Result<Connection, Failure> {
         let server_count = self.address.endpoints.len();
         let mut failure = None;
-        for attempt in 0..server_count {
+        for attempt in 0..self.address.alternative_count() {
             let endpoint = (index + attempt) % server_count;
             match Connection::open(&self.address, commands, endpoint) {
                 Ok(connection) => return Ok(connection),
@@ -221,7 +242,7 @@ impl RemoteTarget {
         Err(Failure::Connect { target: self.address.name(), source })
     }
 
-    fn tick(&self, task: Task, measure_at: Instant) {
+    fn tick(&self, task: Task<'_>, measure_at: Instant) {
         let is_measured = !matches!(task.goal, Goal::Loading(_));
         if let Some(elapsed) = Instant::now().checked_duration_since(measure_at)
             && is_measured
@@ -236,16 +257,19 @@ impl RemoteTarget {
     /// start of the round and the end of warm-up.
     fn run_threads(
         &self,
-        task: Task,
+        task: Task<'_>,
         plan: impl Fn(usize, Instant, Instant) -> (Generator, Option<Schedule>, End, usize),
     ) -> Result<Round, Failure> {
         let connections = self.connect_all()?;
+        (task.begin)()
+            .map_err(|source| Failure::Generator { context: "wait for the start", source })?;
         let (stop, start) = (AtomicBool::new(false), Instant::now());
         let measure_at = start + task.warmup;
         let timeline = Timeline::new(measure_at);
         let mut drivers = Vec::new();
         for (thread, connections) in connections.into_iter().enumerate() {
             let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
+            let end_at = task.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
                 commands: self.workload.commands.clone().into(),
@@ -258,40 +282,28 @@ impl RemoteTarget {
                 reply_timeout: self.options.reply_timeout,
                 request_timeout: self.options.request_timeout,
                 reconnect_for: self.options.reconnect_for,
-                recorder: Recorder::feeding(timeline.feed()),
+                recorder: Recorder::within(timeline.feed(), measure_at, end_at),
             };
             drivers.push(Driver::new(plan, &stop)?);
         }
+        if !matches!(task.goal, Goal::Loading(_)) {
+            crate::live::watch(&timeline);
+        }
+        let is_ended = || interrupt::is_set() || task.is_cancelled.load(Ordering::Relaxed);
         let mut progress = Progress::new(task.goal);
         let (outcomes, server) = thread::scope(|scope| {
             let cpus = &self.client_cpus;
             let pinned_to = |driver: Driver<'_>| pin(cpus).map(|()| driver.run());
             let threads: Vec<_> =
                 drivers.into_iter().map(|it| scope.spawn(move || pinned_to(it))).collect();
-            let observe = || {
-                let server = self.server.as_ref()?;
-                Some((server.cpu_time()?, server.cpu_wait()?))
-            };
-            let mut wait_until = |until: Option<Instant>| {
-                let is_over = |now| until.is_some_and(|until| now >= until);
-                while !is_over(Instant::now())
-                    && !stop.load(Ordering::Relaxed)
+            let mut goes_on = || {
+                progress.tick(&timeline);
+                self.tick(task, measure_at);
+                stop.fetch_or(is_ended(), Ordering::Relaxed);
+                !stop.load(Ordering::Relaxed)
                     && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
-                {
-                    thread::sleep(WATCH_INTERVAL);
-                    progress.tick(&timeline);
-                    self.tick(task, measure_at);
-                    if interrupt::is_set() {
-                        stop.store(true, Ordering::Relaxed);
-                    }
-                }
             };
-            wait_until(Some(measure_at));
-            let before = observe();
-            wait_until(task.duration.map(|it| measure_at + it));
-            let server = observe()
-                .zip(before)
-                .map(|(after, before)| (after.0.since(before.0), after.1.saturating_sub(before.1)));
+            let server = self.observe(measure_at, task.duration, &mut goes_on);
             let outcomes: Result<Vec<Outcome>, Failure> = threads
                 .into_iter()
                 .map(|it| it.join().expect("a load thread does not panic"))
@@ -299,20 +311,69 @@ impl RemoteTarget {
             outcomes.map(|it| (it, server))
         })?;
         drop(progress);
-        let duration = task.duration.filter(|_| !interrupt::is_set());
-        let mut round = Round::new(outcomes, measure_at, duration, server);
-        round.timeline = timeline.points(round.window);
-        Ok(round)
+        let duration = task.duration.filter(|_| !is_ended());
+        Ok(Round { server, ..Round::new(outcomes, timeline, duration) })
+    }
+
+    /// Waits until the end of the window, or while the load `goes_on`. Returns the server's CPU time within the window, and
+    /// its waits for a CPU.
+    fn observe(
+        &self,
+        measure_at: Instant,
+        duration: Option<Duration>,
+        mut goes_on: impl FnMut() -> bool,
+    ) -> Option<(CpuTime, Duration)> {
+        let mut read_at = |until: Option<Instant>| {
+            let left =
+                || until.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
+            while !left().is_zero() && goes_on() {
+                thread::sleep(left().min(WATCH_INTERVAL));
+            }
+            let server = self.server.as_ref()?;
+            Some((server.cpu_time()?, server.cpu_wait()?))
+        };
+        let (before, after) =
+            (read_at(Some(measure_at)), read_at(duration.map(|it| measure_at + it)));
+        Some((after?.0.since(before?.0), after?.1.saturating_sub(before?.1)))
+    }
+
+    /// Sends this machine's part of the load.
+    fn generate(
+        &self,
+        is_cancelled: &AtomicBool,
+        begin: &dyn Fn() -> io::Result<()>,
+    ) -> Result<Round, Failure> {
+        let (options, machine) = (&self.options, self.machine);
+        let duration = options.requests.is_none().then_some(options.duration);
+        let goal = options
+            .requests
+            .map_or(Goal::Duration(options.duration), |it| Goal::Requests(share_of(it, machine)));
+        let task = Task { warmup: options.warmup, duration, goal, is_cancelled, begin };
+        self.run_threads(task, |thread, start, measure_at| {
+            let thread = machine.thread * options.threads + thread;
+            let share =
+                ThreadShare { thread, thread_count: machine.thread_count * options.threads };
+            let schedule = options.pace().schedule(start, share, self.workload.schedule_seed());
+            let end = options.requests.map_or(End::At(measure_at + options.duration), |it| {
+                End::After(share_of(it, share))
+            });
+            let in_flight_max =
+                (self.connection_count().div_ceil(options.threads) * options.pipeline) as u64;
+            let part =
+                Part { index: thread as u64, count: share.thread_count as u64, in_flight_max };
+            (self.workload.requests(part), schedule, end, options.pipeline)
+        })
     }
 }
 
+/// The part of `total` that one of several takes.
+fn share_of(total: u64, ThreadShare { thread, thread_count }: ThreadShare) -> u64 {
+    total / thread_count as u64 + u64::from((thread as u64) < total % thread_count as u64)
+}
+
 impl Round {
-    fn new(
-        outcomes: Vec<Outcome>,
-        measure_at: Instant,
-        duration: Option<Duration>,
-        server: Option<(CpuTime, Duration)>,
-    ) -> Self {
+    fn new(outcomes: Vec<Outcome>, timeline: Arc<Timeline>, duration: Option<Duration>) -> Self {
+        let measure_at = timeline.origin();
         let mut recorder = Recorder::default();
         let mut failure = None;
         let (mut busy, mut starved, mut wall) = (0.0, 0.0, f64::MIN_POSITIVE);
@@ -332,8 +393,7 @@ impl Round {
             None => measured,
         };
         let (busy_share, starved_share) = (busy / wall, starved / wall);
-        let timeline = Vec::new();
-        Self { recorder, timeline, window, failure, server, busy_share, starved_share }
+        Self { recorder, timeline, window, failure, server: None, busy_share, starved_share }
     }
 }
 
@@ -344,29 +404,18 @@ impl Target for RemoteTarget {
             Some(count) => Some(self.open_idle(count)?),
             None => None,
         };
-        Ok(Preparation { loading, idle_connections })
+        let primaries = (!self.address.owners.is_empty()).then_some(self.address.endpoints.len());
+        Ok(Preparation { program: self.program.clone(), primaries, loading, idle_connections })
     }
 
     fn measure(&mut self) -> Result<Measurement, Failure> {
         let options = &self.options;
-        let duration = options.requests.is_none().then_some(options.duration);
-        let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
-        let task = Task { warmup: options.warmup, duration, goal };
-        let round = self.run_threads(task, |thread, start, measure_at| {
-            let (stream, thread_count) = (thread as u64, options.threads as u64);
-            let part = ThreadShare { thread, thread_count: options.threads };
-            let schedule = options.pace().schedule(start, part, self.workload.seed);
-            let end = match options.requests {
-                Some(count) => {
-                    End::After(count / thread_count + u64::from(stream < count % thread_count))
-                }
-                None => End::At(measure_at + options.duration),
-            };
-            let share = options.connections.max(options.threads).div_ceil(options.threads);
-            let in_flight_max = (share * options.pipeline) as u64;
-            let part = Part { index: stream, count: thread_count, in_flight_max };
-            (self.workload.requests(part), schedule, end, options.pipeline)
-        })?;
+        let is_here = options.agents.is_empty();
+        let round = if is_here {
+            self.generate(interrupt::flag(), &|| Ok(()))?
+        } else {
+            agent::generate(self)?
+        };
         let server =
             self.server.as_ref().zip(round.server).map(|(server, (cpu, cpu_wait))| ServerCost {
                 includes_callers: false,
@@ -378,13 +427,13 @@ impl Target for RemoteTarget {
         Ok(Measurement {
             operation_names: self.workload.operation_names(),
             recorder: round.recorder,
-            timeline: round.timeline,
+            timeline: round.timeline.points(round.window),
             window: round.window,
             partial: round.failure.map(|it| it.to_string()).or_else(interrupt::reason),
             server,
             generator: Some(GeneratorCost {
-                threads: options.threads,
-                cpus: self.client_cpus.clone(),
+                threads: options.threads * options.agents.len().max(1),
+                cpus: if is_here { self.client_cpus.clone() } else { BTreeSet::new() },
                 busy_share: round.busy_share,
                 starved_share: round.starved_share,
             }),
@@ -397,6 +446,12 @@ impl Target for RemoteTarget {
 /// Checks that the servers support the workload.
 fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
     let unfit = |why: String| Err(Failure::Unfit { target: address.name(), why });
+    if !address.owners.is_empty() && workload.mix.has(Operation::Scan) {
+        return unfit("the keys of a scan lie in several slots".to_owned());
+    }
+    if address.wait.is_some() && !workload.commands.is_empty() {
+        return unfit("wait= does not know which commands of your own are writes".to_owned());
+    }
     if address.protocol == Protocol::Resp {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use gridkv_core::resp::{ReplyKind, ReplyScanner};
+use gridkv_core::resp::{ReplyKind, ReplyScanner, Value, encode_command, parse_reply};
 
 use super::address::{Address, Protocol};
 use super::memcached;
@@ -13,7 +13,10 @@ use crate::target::Failure;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Longest valid reply, in bytes.
-const REPLY_BYTES_MAX: usize = 1 << 20;
+const REPLY_BYTES_MAX: usize = 16 << 20;
+
+/// The values of `INFO`, by their names.
+pub(super) type Info = std::collections::BTreeMap<String, String>;
 
 /// A connection to a server that answers.
 pub(super) struct Probe {
@@ -39,6 +42,10 @@ impl Probe {
         };
         for command in address.greeting.iter().map(Vec::as_slice).chain([question]) {
             let (kind, text) = probe.ask(command).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidData if error.to_string().contains("peer certificate") => {
+                    let hint = "add ?ca=FILE, or ?insecure=yes for one that is self-signed";
+                    no_connection(io::Error::other(format!("{error}; {hint}")))
+                }
                 io::ErrorKind::InvalidData => {
                     Failure::Protocol { target: target(), cause: error.to_string() }
                 }
@@ -48,6 +55,8 @@ impl Probe {
                 _ => no_connection(error),
             })?;
             if kind == ReplyKind::Error {
+                // A server that does not know `HELLO` repeats its arguments, and so the password.
+                let text = text.split(", with args").next().unwrap_or_default();
                 let hint = if text.starts_with("NOAUTH") {
                     "; give it as in resp://USER:PASSWORD@HOST:PORT or in GRIDKV_BENCH_PASSWORD"
                 } else {
@@ -68,6 +77,46 @@ impl Probe {
             }
             Protocol::Memcached => None,
         }
+    }
+
+    /// The replies to commands of RESP, which are sent together.
+    pub(super) fn call_all(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Value>> {
+        let (mut bytes, mut replies) = (Vec::new(), Vec::new());
+        commands.iter().for_each(|words| encode_command(&mut bytes, words));
+        self.stream.write_all(&bytes)?;
+        bytes.clear();
+        let mut piece = vec![0; 64 << 10];
+        while replies.len() < commands.len() {
+            if let Some((reply, len)) = parse_reply(&bytes).map_err(io::Error::other)? {
+                replies.push(reply);
+                bytes.drain(..len);
+                continue;
+            }
+            let read = self.stream.read(&mut piece)?;
+            if read == 0 || bytes.len() > REPLY_BYTES_MAX {
+                return Err(io::Error::other("a reply has no end"));
+            }
+            bytes.extend_from_slice(&piece[..read]);
+        }
+        Ok(replies)
+    }
+
+    /// The reply to a command whose words are separated by blanks. An error reply is an error.
+    pub(super) fn call(&mut self, line: &str) -> io::Result<Value> {
+        match self.call_all(&[line.split(' ').map(str::as_bytes).collect()])?.remove(0) {
+            Value::Error(text) => Err(io::Error::other(format!("{line}: {}", text.escape_ascii()))),
+            reply => Ok(reply),
+        }
+    }
+
+    /// The lines of a reply to `INFO`.
+    pub(super) fn info(&mut self, line: &str) -> io::Result<Info> {
+        let (Value::Bulk(text) | Value::Verbatim(_, text)) = self.call(line)? else {
+            return Err(io::Error::other("INFO is answered without a text"));
+        };
+        let text = String::from_utf8_lossy(&text);
+        let fields = text.lines().filter_map(|it| it.split_once(':'));
+        Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
     /// The kind and the text of the reply to one command.

@@ -1,3 +1,4 @@
+mod clusters;
 mod manners;
 
 use std::io::{Read, Write};
@@ -77,7 +78,7 @@ fn serve(mut stream: impl Read + Write, react: &React, requests: &AtomicU64) {
         {
             taken += consumed;
             let request = &input[taken - consumed..filled];
-            if arguments.get(0, request) == b"PING" {
+            if arguments.get(0, request) == b"PING" || arguments.get(0, request) == b"INFO" {
                 output.extend_from_slice(b"+PONG\r\n");
                 continue;
             }
@@ -265,4 +266,31 @@ fn idle_connections_are_opened_and_answer() {
     let idle = target.prepare().unwrap().idle_connections.unwrap();
     assert_eq!(idle.connections, 20);
     assert!(idle.bytes_per_connection.is_some());
+}
+
+/// A server that takes 2 ms for a request cannot answer more than 500 a second, however many are offered and answered later.
+#[test]
+fn open_loop_reports_no_impossible_rate() {
+    let responder = Responder::start(|_, _| {
+        thread::sleep(Duration::from_millis(2));
+        OK
+    });
+    let measurement =
+        responder.target("-c 1 --rate 1000 --duration 300ms --warmup 100ms").measure().unwrap();
+    let figures = crate::report::Figures::new(&measurement);
+    assert!(figures.rate.unwrap() <= 505.0, "{:?}", figures.rate);
+}
+
+#[test]
+fn refused_write_is_not_excused_by_wait() {
+    let responder = Responder::start(|_, name| {
+        Reaction::Reply(if name == b"SET" { b"-OOM\r\n" } else { b":1\r\n" })
+    });
+    let mut target = open_url(
+        &format!("resp://{}?wait=1", responder.address),
+        "-n 50 -c 2 -P 4 --reads 0 --warmup 0s",
+    )
+    .unwrap();
+    let errors = target.measure().unwrap().recorder.errors;
+    assert_eq!((errors.error_replies, errors.first_error_reply.as_deref()), (50, Some("OOM")));
 }

@@ -21,7 +21,7 @@ fn plot(points: Vec<Vec<(f64, f64)>>, x: Scale, y: Scale) -> Plot {
 
 fn drawn(plot: &Plot) -> String {
     let mut out = String::new();
-    draw(plot, &mut out);
+    draw(plot, WIDE, &mut out);
     out
 }
 

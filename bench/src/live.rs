@@ -1,0 +1,173 @@
+//! The figures of the measurement under way, for Prometheus.
+//!
+//! They are computed from the [`Timeline`] when they are asked for, so the load pays nothing for them.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::timeline::Timeline;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_BYTES_MAX: u64 = 8 << 10;
+
+/// Figures that ended longer ago than this are those of a measurement that is over.
+const FRESH_SECONDS: f64 = 1.0;
+
+struct State {
+    target: String,
+    timeline: Option<Arc<Timeline>>,
+    /// Answered and failed requests of earlier measurements, by target.
+    totals: BTreeMap<String, (u64, u64)>,
+}
+
+static STATE: Mutex<State> = Mutex::new(State::new());
+
+fn state() -> MutexGuard<'static, State> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Names the target of the next measurements.
+pub fn set_target(name: &str) {
+    let mut state = state();
+    state.close();
+    name.clone_into(&mut state.target);
+}
+
+/// The name that [`set_target`] was given.
+#[must_use]
+pub fn target() -> String {
+    state().target.clone()
+}
+
+/// Shows the figures of a measurement from now on.
+pub fn watch(timeline: &Arc<Timeline>) {
+    let mut state = state();
+    state.close();
+    state.timeline = Some(Arc::clone(timeline));
+}
+
+/// Answers every request of HTTP at `address` with the figures, until the program ends.
+///
+/// # Errors
+///
+/// When the address is in use.
+pub fn serve(address: SocketAddr) -> io::Result<()> {
+    let listener = TcpListener::bind(address)?;
+    // A scraper that has gone asks again.
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(answer(&it))));
+    Ok(())
+}
+
+fn answer(mut stream: &TcpStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    for line in BufReader::new(stream.take(REQUEST_BYTES_MAX)).lines() {
+        if line?.is_empty() {
+            break;
+        }
+    }
+    let body = state().exposition(Instant::now());
+    let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nConnection: close";
+    stream.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+}
+
+impl State {
+    const fn new() -> Self {
+        Self { target: String::new(), timeline: None, totals: BTreeMap::new() }
+    }
+
+    fn close(&mut self) {
+        self.totals = self.totals_now();
+        self.timeline = None;
+    }
+
+    fn totals_now(&self) -> BTreeMap<String, (u64, u64)> {
+        let mut totals = self.totals.clone();
+        if let Some((answered, failed)) = self.timeline.as_ref().map(|it| it.counts()) {
+            let sum = totals.entry(self.target.clone()).or_default();
+            *sum = (sum.0 + answered, sum.1 + failed);
+        }
+        totals
+    }
+
+    /// The figures in the text format of Prometheus.
+    fn exposition(&self, now: Instant) -> String {
+        let label = |name: &str| {
+            format!(
+                "target=\"{}\"",
+                name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " ")
+            )
+        };
+        let mut text = String::new();
+        let mut family = |name: &str, kind: &str, samples: Vec<(String, f64)>| {
+            // A string takes any text.
+            let _ = writeln!(text, "# TYPE gridkv_bench_{name} {kind}");
+            for (labels, value) in samples {
+                let _ = writeln!(text, "gridkv_bench_{name}{{{labels}}} {value}");
+            }
+        };
+        let totals = self.totals_now();
+        family(
+            "requests_total",
+            "counter",
+            totals.iter().map(|(name, it)| (label(name), it.0 as f64)).collect(),
+        );
+        family(
+            "errors_total",
+            "counter",
+            totals.iter().map(|(name, it)| (label(name), it.1 as f64)).collect(),
+        );
+        let latest = self.timeline.as_ref().and_then(|timeline| {
+            let elapsed = now.saturating_duration_since(timeline.origin()).as_secs_f64();
+            timeline
+                .latest(now)
+                .filter(|it| it.start_seconds + it.seconds + FRESH_SECONDS > elapsed)
+        });
+        let quantiles = latest.iter().flat_map(|it| {
+            [("0.5", it.p50_us), ("0.99", it.p99_us), ("0.999", it.p99_9_us), ("1", it.max_us)]
+        });
+        let latencies = quantiles.filter_map(|(quantile, micros)| {
+            Some((format!("{},quantile=\"{quantile}\"", label(&self.target)), micros? / 1e6))
+        });
+        family("latency_seconds", "gauge", latencies.collect());
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::Answer;
+
+    #[test]
+    fn counters_go_on_and_latencies_end() {
+        let origin = Instant::now();
+        let timeline = Timeline::new(origin);
+        let mut feed = timeline.feed();
+        for at in 0..2000 {
+            let answer = if at == 7 { Answer::Refused } else { Answer::Done };
+            feed.record(origin + Duration::from_millis(at), Duration::from_nanos(100), answer);
+        }
+        feed.flush();
+        let mut state = State {
+            target: "a\"b".to_owned(),
+            timeline: Some(Arc::clone(&timeline)),
+            ..State::new()
+        };
+        state.close();
+        state.timeline = Some(timeline);
+        let text = state.exposition(origin + Duration::from_secs(2));
+        for line in [
+            r#"gridkv_bench_requests_total{target="a\"b"} 3998"#,
+            r#"gridkv_bench_errors_total{target="a\"b"} 2"#,
+            r#"gridkv_bench_latency_seconds{target="a\"b",quantile="0.99"} 0.0000001"#,
+        ] {
+            assert!(text.contains(line), "{line} is not in {text}");
+        }
+        assert!(!state.exposition(origin + Duration::from_secs(4)).contains("quantile"));
+    }
+}

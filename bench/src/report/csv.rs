@@ -1,0 +1,40 @@
+//! Measurements as rows of CSV.
+
+use std::io;
+use std::path::Path;
+
+use super::Figures;
+use crate::summary::Figure;
+
+const HEADER: [&str; 11] = [
+    "target",
+    "run",
+    "offered_rate",
+    "seconds",
+    "requests",
+    "failed_requests",
+    "rate",
+    "p50_us",
+    "p99_us",
+    "p99_9_us",
+    "server_cpu_us_per_request",
+];
+
+/// Writes the runs of each target. A figure that was not measured is empty.
+pub(super) fn write(path: &Path, targets: &[(&str, &[Figures])]) -> io::Result<()> {
+    let mut file = csv::Writer::from_path(path)?;
+    file.write_record(HEADER)?;
+    for (name, runs) in targets {
+        for (run, number) in runs.iter().zip(1_u64..) {
+            let counts = (run.seconds, run.requests, run.errors.failed_requests());
+            file.serialize((
+                name,
+                number,
+                run.offered_rate,
+                counts,
+                Figure::ALL.map(|it| it.of(run)),
+            ))?;
+        }
+    }
+    file.flush()
+}

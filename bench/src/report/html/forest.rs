@@ -1,0 +1,58 @@
+//! Forest plots: ratios with their intervals, one below the other, beside a line at 1.
+//!
+//! Each row is a picture of its own whose places are shares of its width, so that the plot fits any page.
+
+use super::escape::escaped;
+use super::write_line;
+use crate::report::units::{estimate, times};
+use crate::statistics::Estimate;
+
+/// The scale reaches at least to this factor on both sides of 1, and at most to that one.
+const REACH: (f64, f64) = (1.25, 100.0);
+
+/// Ratios with their intervals.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Forest {
+    /// What is divided by what.
+    pub title: String,
+    /// The ratios, with their names.
+    pub rows: Vec<(String, Estimate)>,
+}
+
+pub(super) fn draw(forest: &Forest, out: &mut String) {
+    let ends = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
+    let all = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(ends(&it.1)));
+    let reach = all.map(|it| it.max(1.0 / it)).fold(REACH.0, f64::max).min(REACH.1);
+    // The scale is logarithmic, so that half and twice are equally far from 1.
+    let place = |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(reach).clamp(-1.0, 1.0));
+    write_line(
+        out,
+        format_args!(
+            "<figure class=\"forest\">\n<figcaption>{}</figcaption>\n<div>",
+            escaped(&forest.title)
+        ),
+    );
+    for (name, found) in &forest.rows {
+        let (low, high) = ends(found);
+        let class =
+            if found.interval().is_some() && (low > 1.0 || high < 1.0) { "s0" } else { "s5" };
+        let [low, mean, high] = [low, found.mean, high].map(place);
+        write_line(
+            out,
+            format_args!(
+                "<span>{}</span><svg class=\"{class}\" aria-hidden=\"true\"><line class=\"frame\" x1=\"50%\" x2=\"50%\" y2=\"100%\"/>\
+             <line class=\"line\" x1=\"{low}\" x2=\"{high}\" y1=\"50%\" y2=\"50%\"/>\
+             <circle class=\"marker\" cx=\"{mean}\" cy=\"50%\" r=\"4.5\"/></svg><span>{}</span>",
+                escaped(name),
+                estimate(*found, times)
+            ),
+        );
+    }
+    let [low, high] = [1.0 / reach, reach].map(times);
+    write_line(
+        out,
+        format_args!(
+            "<span></span><p aria-hidden=\"true\"><span>{low}</span><span>1</span><span>{high}</span></p>\n</div>\n</figure>"
+        ),
+    );
+}

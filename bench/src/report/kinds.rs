@@ -1,0 +1,345 @@
+//! The report of each command.
+
+use serde::Serialize;
+
+use super::html::Page;
+use super::{Figures, Report, Setting, pages};
+use crate::cluster::Done;
+use crate::cluster::effects::Effect;
+use crate::rounds::knee::Bound;
+use crate::rounds::{Row, rate_ratio};
+use crate::server::Values;
+use crate::statistics::{Estimate, Ratio};
+use crate::summary::{Figure, Summary};
+use crate::sweep::Knob;
+use crate::target::Preparation;
+use crate::tune::{Look, Loss, Trial};
+
+/// The report of `run`.
+#[derive(Clone, Debug, Serialize)]
+pub struct RunReport {
+    /// The workload, the machine and the time.
+    #[serde(flatten)]
+    pub setting: Setting,
+    /// The reason why it ended early, if it did.
+    pub partial: Option<String>,
+    /// The target, with all of its rounds.
+    #[serde(flatten)]
+    pub row: Row,
+    /// The round with the median rate; the last one, if that is partial.
+    pub figures: Figures,
+}
+
+impl RunReport {
+    /// The report of a row with at least one run.
+    pub(crate) fn new(setting: Setting, row: Row, partial: Option<String>) -> Self {
+        let last = row.runs.last().filter(|it| it.partial.is_some());
+        let figures = last.or_else(|| median_run(&row.runs)).expect("there is a run").clone();
+        Self { setting, partial, row, figures }
+    }
+}
+
+/// The run whose rate is the median: the lower of two.
+pub(super) fn median_run(runs: &[Figures]) -> Option<&Figures> {
+    let mut sorted: Vec<&Figures> = runs.iter().collect();
+    sorted.sort_by(|a, b| a.rate.unwrap_or(0.0).total_cmp(&b.rate.unwrap_or(0.0)));
+    sorted.get(runs.len().checked_sub(1)? / 2).copied()
+}
+
+/// The report of `compare`.
+#[derive(Clone, Debug, Serialize)]
+pub struct CompareReport {
+    /// The workload, the machine and the time.
+    #[serde(flatten)]
+    pub setting: Setting,
+    /// The runs, and their summary.
+    pub comparison: Comparison,
+}
+
+/// Two targets that were measured in turn.
+#[derive(Clone, Debug, Serialize)]
+pub struct Comparison {
+    /// The reason why it ended early, if it did. The last pair may then lack its second half.
+    pub partial: Option<String>,
+    /// The first target.
+    pub a: Row,
+    /// The second.
+    pub b: Row,
+    /// The first divided by the second, within pairs. The intervals hold for all figures together.
+    pub ratios: Summary<Ratio>,
+}
+
+impl Comparison {
+    pub(crate) fn new(a: Row, b: Row, partial: Option<String>) -> Self {
+        Self { partial, ratios: Summary::ratios(&a.rounds, &b.rounds, Figure::ALL.len()), a, b }
+    }
+}
+
+/// The report of `compare` for two saved reports.
+#[derive(Clone, Debug, Serialize)]
+pub struct BaselineReport {
+    /// [`super::SCHEMA`].
+    pub schema: &'static str,
+    /// The command line.
+    pub command: String,
+    /// The new file and the old one.
+    pub names: [String; 2],
+    /// Their figures.
+    pub means: [Summary<Estimate>; 2],
+    /// The new divided by the old.
+    pub ratios: Summary<Ratio>,
+    /// What was not the same for both, such as `workload`.
+    pub changes: Vec<String>,
+}
+
+/// The report of `sweep`, `capacity`, and `compare` of knees.
+#[derive(Clone, Debug, Serialize)]
+pub struct SweepReport {
+    /// The workload, the machine and the time.
+    #[serde(flatten)]
+    pub setting: Setting,
+    /// The knobs that were varied.
+    pub knobs: Vec<KnobReport>,
+    /// What is in time, if that was said.
+    pub bound: Option<Bound>,
+    /// The reason why it ended early, if it did.
+    pub partial: Option<String>,
+    /// The points, or the targets.
+    pub rows: Vec<Row>,
+    /// The indexes of the best rows, which are not told apart; the cheapest first.
+    pub best: Vec<usize>,
+}
+
+impl SweepReport {
+    /// The bound, if knees were searched.
+    pub(super) fn knee_bound(&self) -> Option<Bound> {
+        let is_search =
+            self.setting.load.pace == "open" && self.setting.load.offered_rate.is_none();
+        self.bound.filter(|_| is_search && self.knobs.iter().all(|it| it.name != "rate"))
+    }
+}
+
+/// A knob that was varied.
+#[derive(Clone, Debug, Serialize)]
+pub struct KnobReport {
+    /// Its name.
+    pub name: String,
+    /// Its values.
+    pub values: Vec<String>,
+}
+
+impl KnobReport {
+    pub(crate) fn new(knob: &Knob) -> Self {
+        Self { name: knob.name.clone(), values: knob.values.clone() }
+    }
+}
+
+/// The report of `tune`.
+#[derive(Clone, Debug, Serialize)]
+pub struct TuneReport {
+    /// The knees of the finalists, and after them those of the rivals. Only finalists are among the best.
+    #[serde(flatten)]
+    pub finals: SweepReport,
+    /// The number of finalists.
+    pub finalist_count: usize,
+    /// The options of the winner; `None` if no finalist is in time at any rate.
+    pub chosen: Option<Values>,
+    /// Each option that was tried.
+    pub trials: Vec<Trial>,
+    /// What a power failure may take.
+    pub loss: Loss,
+    /// The requests per second that are needed.
+    pub need: Option<f64>,
+    /// The machine at rest.
+    pub look: Look,
+    /// The rate of the load against a server that does nothing.
+    pub generator_rate: Option<f64>,
+    /// The number of CPUs that cores could use.
+    pub server_cpu_count: usize,
+}
+
+impl TuneReport {
+    /// The chosen options with their evidence, as a piece of `node.toml`.
+    #[must_use]
+    pub fn toml(&self) -> Option<String> {
+        pages::tune::toml(self)
+    }
+}
+
+/// The report of `cluster`.
+#[derive(Clone, Debug, Serialize)]
+pub struct ClusterReport {
+    /// The workload, the machine and the time.
+    #[serde(flatten)]
+    pub setting: Setting,
+    /// Number of nodes.
+    pub nodes: u8,
+    /// Number of copies of each key.
+    pub replicas: u8,
+    /// The consistency level, if the option was given.
+    pub consistency: Option<String>,
+    /// Options of all nodes.
+    pub node_options: Vec<String>,
+    /// The nodes' addresses.
+    pub target: String,
+    /// The results of loading the keys.
+    pub preparation: Preparation,
+    /// The measurement.
+    pub figures: Figures,
+    /// The faults.
+    pub events: Vec<Done>,
+    /// The effects of the faults on the load.
+    pub effects: Vec<Effect>,
+}
+
+fn runs_of<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [Figures])> {
+    rows.into_iter().map(|it| (it.name.as_str(), &it.runs[..])).collect()
+}
+
+fn too_many_errors<'a>(
+    setting: &Setting,
+    rows: impl IntoIterator<Item = &'a Row>,
+) -> Option<String> {
+    rows.into_iter()
+        .flat_map(|it| &it.runs)
+        .find_map(|it| it.too_many_errors(setting.load.errors_max))
+}
+
+fn estimates(ratios: &Summary<Ratio>) -> Summary<Estimate> {
+    Summary::new(|figure| Some(ratios.get(figure)?.estimate))
+}
+
+impl Report for RunReport {
+    fn page(&self) -> Page {
+        pages::run::page(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        runs_of([&self.row])
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.partial.clone().or_else(|| too_many_errors(&self.setting, [&self.row]))
+    }
+
+    fn judged(&self, _: bool) -> Summary<Estimate> {
+        self.row.means
+    }
+}
+
+impl Report for CompareReport {
+    fn page(&self) -> Page {
+        pages::compare::page(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        runs_of([&self.comparison.a, &self.comparison.b])
+    }
+
+    fn failure(&self) -> Option<String> {
+        let Comparison { partial, a, b, .. } = &self.comparison;
+        partial.clone().or_else(|| too_many_errors(&self.setting, [a, b]))
+    }
+
+    fn judged(&self, _: bool) -> Summary<Estimate> {
+        estimates(&self.comparison.ratios)
+    }
+}
+
+impl Report for BaselineReport {
+    fn page(&self) -> Page {
+        pages::compare::of_files(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        Vec::new()
+    }
+
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
+    fn judged(&self, _: bool) -> Summary<Estimate> {
+        estimates(&self.ratios)
+    }
+}
+
+impl Report for SweepReport {
+    fn page(&self) -> Page {
+        pages::sweep::page(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        runs_of(&self.rows)
+    }
+
+    fn failure(&self) -> Option<String> {
+        // A value of a knob may be refused, but a target that was named has to be there.
+        let refused =
+            self.rows.iter().find_map(|it| it.refusal.clone()).filter(|_| self.knobs.is_empty());
+        let errors =
+            || too_many_errors(&self.setting, &self.rows).filter(|_| self.knee_bound().is_none());
+        let has_none = self.best.is_empty()
+            || (self.knobs.is_empty() && self.rows.iter().any(|it| !it.is_fit(self.bound)));
+        let late = self
+            .bound
+            .filter(|_| has_none)
+            .map(|bound| format!("no rate was held within a {bound}"));
+        self.partial.clone().or(refused).or_else(errors).or(late)
+    }
+
+    fn judged(&self, is_ratio: bool) -> Summary<Estimate> {
+        if is_ratio {
+            // Other figures are those at two different rates.
+            let are_exact =
+                self.rows.iter().all(|it| it.whole_means().rate.is_some() && !it.is_lower_bound());
+            let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
+            return Summary { rate, ..Summary::default() };
+        }
+        let index = if self.knobs.is_empty() { Some(&0) } else { self.best.first() };
+        index.map(|it| self.rows[*it].whole_means()).unwrap_or_default()
+    }
+}
+
+impl Report for TuneReport {
+    fn page(&self) -> Page {
+        pages::tune::page(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        runs_of(self.trials.iter().map(|it| &it.row).chain(&self.finals.rows))
+    }
+
+    fn failure(&self) -> Option<String> {
+        let late = self.finals.bound.filter(|_| self.chosen.is_none());
+        self.finals
+            .partial
+            .clone()
+            .or_else(|| late.map(|bound| format!("no rate was held within a {bound}")))
+    }
+
+    fn judged(&self, _: bool) -> Summary<Estimate> {
+        self.finals.best.first().map(|it| self.finals.rows[*it].whole_means()).unwrap_or_default()
+    }
+}
+
+impl Report for ClusterReport {
+    fn page(&self) -> Page {
+        pages::cluster::page(self)
+    }
+
+    fn runs(&self) -> Vec<(&str, &[Figures])> {
+        vec![(&self.target, std::slice::from_ref(&self.figures))]
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.figures
+            .partial
+            .clone()
+            .or_else(|| self.figures.too_many_errors(self.setting.load.errors_max))
+    }
+
+    fn judged(&self, _: bool) -> Summary<Estimate> {
+        Summary::new(|figure| figure.of(&self.figures).map(Estimate::single))
+    }
+}

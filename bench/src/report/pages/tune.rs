@@ -1,0 +1,158 @@
+//! The options that were found, with their evidence.
+
+use super::compare::{rate_sentence, verdict};
+use super::knees;
+use crate::report::html::{Page, Table};
+use crate::report::units::{digits, estimate, or_absent, percent, time, times};
+use crate::report::{Code, TuneReport, tables, words};
+use crate::rounds::{Row, rate_ratio};
+use crate::statistics::Ratio;
+use crate::tune::{Loss, Role, Trial};
+
+/// A load that reaches more than this share of its rate against `respond` may be what is measured.
+const GENERATOR_SHARE_MAX: f64 = 0.8;
+
+pub(in crate::report) fn page(report: &TuneReport) -> Page {
+    let finals = &report.finals;
+    let bound = finals.bound.expect("knees have a bound");
+    let rows: Vec<&Row> = finals.rows.iter().collect();
+    let mut page = Page::of(
+        "Options for this workload".to_owned(),
+        &finals.setting,
+        &[],
+        finals.partial.as_ref(),
+        &rows,
+    );
+    page.answer = answer(report);
+    let winner = finals.best.first().copied();
+    let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
+    if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {
+        let text = format!(
+            "The load itself reaches {} requests a second: it may hide what options could gain.",
+            digits(limit)
+        );
+        page.notes.push(Code::GeneratorLimit.note(text));
+    }
+    if report.look.is_in_memory {
+        page.notes.push(Code::NoDisk.note(
+            "The directory is in memory, where a sync costs nothing: give --dir on the real disk.",
+        ));
+    }
+    page.notes.sort_by_key(|it| it.kind);
+    page.facts.extend(machine(report));
+    page.forest(
+        "Rate in a closed loop, divided by that of the defaults".to_owned(),
+        report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate)),
+    );
+    let cells = |trial: &Trial| {
+        let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| times(it.estimate.mean));
+        let ratios = &trial.ratios;
+        let rate = or_absent(ratios.rate, |it| estimate(it.estimate, times));
+        vec![
+            trial.row.name.clone(),
+            rate,
+            mean(ratios.p99_us),
+            mean(ratios.server_cpu_us_per_request),
+            remark(report, trial),
+        ]
+    };
+    let header = ["", "rate", "p99", "CPU", Table::WORDS];
+    page.table(tables::table(
+        "One option at a time, divided by the defaults",
+        &header,
+        report.trials.iter().map(cells),
+    ));
+    if report.server_cpu_count == 1 {
+        page.text("More cores were not tried: the server had one CPU, and the load the others. --server-cpus gives it more.");
+    }
+    knees::add(&mut page, &finals.rows, bound, |it| {
+        if Some(it) == winner { "chosen".to_owned() } else { String::new() }
+    });
+    let all: Vec<&Row> = report.trials.iter().map(|it| &it.row).chain(rows).collect();
+    page.with_runs(&all)
+}
+
+fn answer(report: &TuneReport) -> Vec<String> {
+    let (rows, bound) = (&report.finals.rows, report.finals.bound.expect("knees have a bound"));
+    let winner = report.finals.best.first().copied().unwrap_or(0);
+    let mut answer = vec![knees::sentence(&rows[winner], bound)];
+    if let Some((need, knee)) = report.need.zip(rows[winner].means.rate) {
+        let words = match knee.interval().unwrap_or((knee.mean, knee.mean)) {
+            (low, _) if low >= need => "enough",
+            (_, high) if high < need && !rows[winner].is_lower_bound() => "NOT ENOUGH",
+            _ => "perhaps not enough",
+        };
+        answer.push(format!(
+            "That is {} times the {} that you need: {words}.",
+            times(knee.mean / need),
+            digits(need)
+        ));
+    }
+    for rival in report.finalist_count..rows.len() {
+        answer.push(knees::sentence(&rows[rival], bound));
+        answer.push(rate_sentence(
+            "GridKV",
+            "holds",
+            &rows[rival].name,
+            rate_ratio(rows, winner, rival),
+        ));
+    }
+    answer.extend(report.chosen.iter().map(|it| format!("Options: {}.", words::knobs(it))));
+    answer
+}
+
+fn machine(report: &TuneReport) -> Vec<words::Fact> {
+    let look = &report.look;
+    let [others, stolen] = [look.others_share, look.stolen_share].map(|it| or_absent(it, percent));
+    let governor = look.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
+    let at_rest = format!(
+        "other programs take {others} of the CPUs, other machines {stolen}{governor}; a sync takes {}",
+        time(look.sync_us)
+    );
+    let limit = report.generator_rate.map(|it| {
+        words::fact("generator", format!("{} req/s against a server that does nothing", digits(it)))
+    });
+    [words::fact("at rest", at_rest)].into_iter().chain(limit).collect()
+}
+
+/// What has become of a trial.
+fn remark(report: &TuneReport, trial: &Trial) -> String {
+    let is_chosen =
+        report.chosen.as_ref().is_some_and(|it| it.get(trial.option) == Some(&trial.value));
+    let found = verdict(trial.ratios.rate);
+    match (trial.role, report.loss) {
+        _ if trial.row.refusal.is_some() => "refused".to_owned(),
+        _ if !trial.row.is_fit(None) => "requests failed".to_owned(),
+        _ if is_chosen => format!("{found}; chosen"),
+        (Role::Unsafe, Loss::None) => format!("{found}; may lose writes, and --loss is none"),
+        (Role::Unsafe, _) => format!("{found}; may lose more than --loss allows"),
+        (Role::Advice, _) => format!("{found}; for the clients' developers"),
+        (Role::Candidate, _) => found.to_owned(),
+    }
+}
+
+pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
+    let (chosen, setting) = (
+        report.chosen.as_ref().filter(|_| report.finals.partial.is_none())?,
+        &report.finals.setting,
+    );
+    let comment = |text: &str| format!("# {}\n", text.replace(char::is_control, " "));
+    let mut text = comment(&setting.command);
+    text.extend(
+        words::setting(setting, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
+    );
+    text.extend(answer(report).iter().rev().skip(1).rev().map(|it| comment(it)));
+    for (option, value) in chosen {
+        text.push('\n');
+        for trial in report.trials.iter().filter(|it| it.option == option) {
+            let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, times));
+            text += &comment(&format!(
+                "{}: {rate} times the rate of the default: {}",
+                trial.value,
+                remark(report, trial)
+            ));
+        }
+        text += &format!("{option} = \"{value}\"\n");
+    }
+    Some(text)
+}

@@ -1,0 +1,98 @@
+//! Figures as people read them: three digits, separators, and a unit that fits.
+
+use crate::statistics::Estimate;
+
+/// Stands for a figure that was not measured.
+pub(crate) const ABSENT: &str = "-";
+
+/// Three digits, as more would be noise: `0.123`, `12.3`, `479,000`.
+pub(crate) fn digits(figure: f64) -> String {
+    // Rounding may carry into a further digit, so it comes first.
+    let rounded: f64 = format!("{figure:.2e}").parse().unwrap_or(figure);
+    match rounded.abs() {
+        0.0 => "0".to_owned(),
+        ..1.0 => format!("{rounded:.3}"),
+        ..10.0 => format!("{rounded:.2}"),
+        ..100.0 => format!("{rounded:.1}"),
+        _ if rounded < 0.0 => format!("-{}", count(-rounded as u64)),
+        _ => count(rounded as u64),
+    }
+}
+
+/// All digits: `1,234,567`.
+pub(crate) fn count(number: u64) -> String {
+    if number < 1000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", count(number / 1000), number % 1000)
+    }
+}
+
+/// A time that is given in microseconds.
+pub(crate) fn time(micros: f64) -> String {
+    match micros {
+        ..999.5 => format!("{} us", digits(micros)),
+        ..999_500.0 => format!("{} ms", digits(micros / 1e3)),
+        _ => format!("{} s", digits(micros / 1e6)),
+    }
+}
+
+pub(crate) fn bytes(count: u64) -> String {
+    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    let fitting = units.into_iter().find(|it| count >> it.1 > 0);
+    fitting.map_or_else(
+        || format!("{count} B"),
+        |(unit, bits)| format!("{} {unit}", digits(count as f64 / f64::from(1 << bits))),
+    )
+}
+
+/// A share from 0 to 1, without zeros at its end: `50 %`, `0.25 %`.
+pub(crate) fn percent(share: f64) -> String {
+    let text = digits(share * 100.0);
+    format!(
+        "{} %",
+        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
+    )
+}
+
+/// A ratio: `0.75`, `1.15`, `12.3`.
+pub(crate) fn times(ratio: f64) -> String {
+    if (0.1..1.0).contains(&ratio) { format!("{ratio:.2}") } else { digits(ratio) }
+}
+
+/// The ends of an interval, if there is one: `58,000 to 64,000`.
+pub(crate) fn interval(estimate: Estimate, format: fn(f64) -> String) -> Option<String> {
+    estimate.interval().map(|(low, high)| format!("{} to {}", format(low), format(high)))
+}
+
+/// A mean with its interval: `61,000 (58,000 to 64,000)`.
+pub(crate) fn estimate(estimate: Estimate, format: fn(f64) -> String) -> String {
+    format!("{}{}", format(estimate.mean), bracket(estimate, format))
+}
+
+/// The interval in brackets after a blank; nothing if there is none.
+pub(crate) fn bracket(estimate: Estimate, format: fn(f64) -> String) -> String {
+    interval(estimate, format).map(|it| format!(" ({it})")).unwrap_or_default()
+}
+
+pub(crate) fn or_absent<T>(figure: Option<T>, format: impl FnOnce(T) -> String) -> String {
+    figure.map_or_else(|| ABSENT.to_owned(), format)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_have_three_digits_and_a_unit() {
+        let texts = [0.1234, 9.996, 12.34, 999.6, 479_744.0, -1234.0, -0.0].map(digits);
+        assert_eq!(texts, ["0.123", "10.0", "12.3", "1,000", "480,000", "-1,230", "0"]);
+        assert_eq!(
+            [0.123, 999.6, 23_887.9, 2e6].map(time),
+            ["0.123 us", "1.00 ms", "23.9 ms", "2.00 s"]
+        );
+        assert_eq!([0.5, 1.0, 0.0025].map(percent), ["50 %", "100 %", "0.25 %"]);
+        assert_eq!([999, 23_502_848].map(bytes), ["999 B", "22.4 MiB"]);
+        assert_eq!(count(1_002_030), "1,002,030");
+    }
+}

@@ -1,0 +1,109 @@
+//! The five figures by which runs are compared.
+
+use serde::{Deserialize, Serialize};
+
+use crate::report::Figures;
+use crate::statistics::{Estimate, Ratio};
+
+/// One of the figures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Figure {
+    /// Requests a second; the knee, where one is searched.
+    Rate,
+    /// The median latency, in microseconds.
+    P50,
+    /// The 99th percentile.
+    P99,
+    /// The 99.9th percentile.
+    P99_9,
+    /// Microseconds of the server's CPU time for a request.
+    Cpu,
+}
+
+impl Figure {
+    /// All of them, in the order of tables.
+    pub const ALL: [Self; 5] = [Self::Rate, Self::P50, Self::P99, Self::P99_9, Self::Cpu];
+
+    /// Its name in tables, and in `--fail-if`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Rate => "rate",
+            Self::P50 => "p50",
+            Self::P99 => "p99",
+            Self::P99_9 => "p99.9",
+            Self::Cpu => "CPU",
+        }
+    }
+
+    /// Its value in a run, if it was measured.
+    #[must_use]
+    pub fn of(self, run: &Figures) -> Option<f64> {
+        match self {
+            Self::Rate => run.rate,
+            Self::P50 => Some(run.latency.as_ref()?.p50_us),
+            Self::P99 => Some(run.latency.as_ref()?.p99_us),
+            Self::P99_9 => Some(run.latency.as_ref()?.p99_9_us),
+            Self::Cpu => run.server.as_ref()?.cpu_us_per_request,
+        }
+    }
+}
+
+/// Something for each [`Figure`]; absent where that was not measured.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "those of `Figure`")]
+pub struct Summary<T = f64> {
+    pub rate: Option<T>,
+    pub p50_us: Option<T>,
+    pub p99_us: Option<T>,
+    pub p99_9_us: Option<T>,
+    pub server_cpu_us_per_request: Option<T>,
+}
+
+impl<T: Copy> Default for Summary<T> {
+    fn default() -> Self {
+        Self::new(|_| None)
+    }
+}
+
+impl<T: Copy> Summary<T> {
+    /// What `of` returns for each figure.
+    pub fn new(of: impl Fn(Figure) -> Option<T>) -> Self {
+        let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Figure::ALL.map(of);
+        Self { rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request }
+    }
+
+    /// That of one figure.
+    #[must_use]
+    pub const fn get(&self, figure: Figure) -> Option<T> {
+        match figure {
+            Figure::Rate => self.rate,
+            Figure::P50 => self.p50_us,
+            Figure::P99 => self.p99_us,
+            Figure::P99_9 => self.p99_9_us,
+            Figure::Cpu => self.server_cpu_us_per_request,
+        }
+    }
+}
+
+impl Summary {
+    /// The figures of a run.
+    #[must_use]
+    pub fn of(run: &Figures) -> Self {
+        Self::new(|figure| figure.of(run))
+    }
+
+    /// The means over the rounds in which a figure was measured.
+    #[must_use]
+    pub fn means(rounds: &[Self]) -> Summary<Estimate> {
+        Summary::new(|figure| Estimate::of(rounds.iter().filter_map(|it| it.get(figure))))
+    }
+
+    /// `a` divided by `b` within rounds, each figure as one of a `family`.
+    #[must_use]
+    pub fn ratios(a: &[Self], b: &[Self], family: usize) -> Summary<Ratio> {
+        let pairs =
+            |figure| a.iter().zip(b).filter_map(move |(a, b)| a.get(figure).zip(b.get(figure)));
+        Summary::new(|figure| Ratio::of(pairs(figure), family))
+    }
+}

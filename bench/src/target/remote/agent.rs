@@ -1,0 +1,264 @@
+//! Load from several machines. Each runs an agent, and the program that measures adds up their histograms.
+//!
+//! ```text
+//!   program                               agent       lines of JSON over TCP, one measurement a connection
+//!      | -- Order ------------------------> |  connects to the target
+//!      | <------------------- Ok, or why -- |
+//!      | -- "go" -------------------------> |  once all agents are ready; closing ends the load early
+//!      | <---------------- Share, or why -- |
+//! ```
+//!
+//! An agent sends whatever it is told to wherever it is told, so it only obeys those who know its token. Nothing is
+//! encrypted: it belongs in the network of the servers.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{RemoteTarget, Round, WATCH_INTERVAL};
+use crate::options::MeasureOptions;
+use crate::pace::ThreadShare;
+use crate::record::Recorder;
+use crate::target::Failure;
+use crate::timeline::{SentBucket, Timeline};
+use crate::{interrupt, live};
+
+/// The variable with the secret that agents and their users share.
+pub const TOKEN_VARIABLE: &str = "GRIDKV_BENCH_TOKEN";
+const TOKEN_BYTES_MIN: usize = 16;
+
+const ORDER_BYTES_MAX: u64 = 64 << 10;
+const SHARE_BYTES_MAX: u64 = 256 << 20;
+const AGENT_COUNT_MAX: usize = 1_024;
+
+/// Time for an order to arrive, for which a stranger can occupy an agent; and for results after a signal.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for all agents to read their files and reach the target, and for results after the end.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    token: String,
+    version: String,
+    url: String,
+    arguments: Vec<String>,
+    index: usize,
+    count: usize,
+}
+
+/// The results of one agent.
+#[derive(Serialize, Deserialize)]
+struct Share {
+    recorder: Recorder,
+    buckets: Vec<SentBucket>,
+    window: Duration,
+    partial: Option<String>,
+    busy_share: f64,
+    starved_share: f64,
+}
+
+fn token() -> Result<String, String> {
+    let token = std::env::var(TOKEN_VARIABLE).ok().filter(|it| it.len() >= TOKEN_BYTES_MIN);
+    token.ok_or_else(|| format!("set {TOKEN_VARIABLE} to the same {TOKEN_BYTES_MIN} or more random letters on all machines"))
+}
+
+fn send(mut stream: &TcpStream, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all((serde_json::to_string(message)? + "\n").as_bytes())
+}
+
+/// The next line, which has to be whole within `time`. The other side sends nothing more until it is answered.
+fn receive<T: DeserializeOwned>(
+    stream: &TcpStream,
+    bytes_max: u64,
+    time: Duration,
+) -> io::Result<T> {
+    let (begun_at, mut input, mut line) =
+        (Instant::now(), BufReader::new(stream.take(bytes_max)), Vec::new());
+    let mut interrupted_at = None;
+    stream.set_read_timeout(Some(WATCH_INTERVAL * 20))?;
+    while line.last() != Some(&b'\n') {
+        interrupted_at = interrupted_at.or_else(|| interrupt::is_set().then(Instant::now));
+        if begun_at.elapsed() > time
+            || interrupted_at.is_some_and(|it| it.elapsed() > ORDER_TIMEOUT)
+        {
+            return Err(io::Error::other("it does not answer"));
+        }
+        let piece = match input.fill_buf() {
+            Ok([]) => return Err(io::Error::other("the connection ended")),
+            Ok(piece) => piece,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
+                ) =>
+            {
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        line.extend_from_slice(piece);
+        let len = piece.len();
+        input.consume(len);
+    }
+    Ok(serde_json::from_slice(&line)?)
+}
+
+/// Takes orders at `address`, one at a time, until a signal comes. `on_listening` is told the address.
+///
+/// # Errors
+///
+/// A sentence, when there is no token or the address is in use.
+pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Result<(), String> {
+    let token = token()?;
+    let failed = |error: io::Error| format!("cannot serve at {address}: {error}");
+    let listener = TcpListener::bind(address).map_err(failed)?;
+    listener.set_nonblocking(true).map_err(failed)?;
+    on_listening(listener.local_addr().map_err(failed)?);
+    while !interrupt::is_set() {
+        let Ok((stream, peer)) = listener.accept() else {
+            thread::sleep(WATCH_INTERVAL);
+            continue;
+        };
+        if let Err(why) = obey(&stream, &token) {
+            crate::report::print_failure(&format!("{peer}: {}", why.escape_debug()));
+            // The other side may be gone.
+            let _ = send(&stream, &Err::<(), _>(why));
+        }
+    }
+    Ok(())
+}
+
+fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
+    let text = |error: io::Error| error.to_string();
+    stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(text)?;
+    let order: Order =
+        receive(stream, ORDER_BYTES_MAX, ORDER_TIMEOUT).map_err(|_| "this is no order")?;
+    if !constant_time_eq::constant_time_eq(order.token.as_bytes(), token.as_bytes()) {
+        return Err(format!("its {TOKEN_VARIABLE} is another one"));
+    }
+    if order.version != env!("CARGO_PKG_VERSION")
+        || order.index >= order.count
+        || order.count > AGENT_COUNT_MAX
+    {
+        return Err(format!(
+            "it has version {}, for up to {AGENT_COUNT_MAX} agents",
+            env!("CARGO_PKG_VERSION")
+        ));
+    }
+    let options = MeasureOptions::from_arguments(&order.arguments)?;
+    let workload = options.workload.workload()?;
+    let mut target =
+        RemoteTarget::open(&order.url, workload, options).map_err(|it| it.to_string())?;
+    target.machine = ThreadShare { thread: order.index, thread_count: order.count };
+    live::set_target(&crate::options::without_password(&order.url));
+    let is_cancelled = AtomicBool::new(false);
+    let round = thread::scope(|scope| {
+        let begin = || {
+            send(stream, &Ok::<_, String>(()))?;
+            receive::<String>(stream, ORDER_BYTES_MAX, READY_TIMEOUT)?;
+            stream.set_read_timeout(None)?;
+            scope.spawn(|| {
+                while stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::Interrupted)
+                {
+                }
+                is_cancelled.store(true, Ordering::Relaxed);
+            });
+            Ok(())
+        };
+        let round = target.generate(&is_cancelled, &begin);
+        // Ends the thread; it fails if the connection has ended, which does that too.
+        let _ = stream.shutdown(Shutdown::Read);
+        round
+    });
+    let Round { recorder, timeline, window, failure, busy_share, starved_share, .. } =
+        round.map_err(|it| it.to_string())?;
+    let partial = failure.map(|it| it.to_string()).or_else(interrupt::reason);
+    let share =
+        Share { recorder, buckets: timeline.export(), window, partial, busy_share, starved_share };
+    send(stream, &Ok::<_, String>(share)).map_err(text)
+}
+
+/// Lets the agents of the options load `target`, and adds up what they have measured.
+pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
+    let options = &target.options;
+    let failed =
+        |index: usize, why: String| Failure::Agent { agent: options.agents[index].clone(), why };
+    let streams = (0..options.agents.len())
+        .map(|index| engage(target, index).map_err(|why| failed(index, why)));
+    let streams: Vec<TcpStream> = streams.collect::<Result<_, _>>()?;
+    for (index, stream) in streams.iter().enumerate() {
+        send(stream, &"go").map_err(|error| failed(index, error.to_string()))?;
+    }
+    let measure_at = Instant::now() + options.warmup;
+    let duration = options.requests.is_none().then_some(options.duration);
+    let patience = duration
+        .map_or(Duration::MAX, |it| options.warmup + it + options.reply_timeout + READY_TIMEOUT);
+    let (shares, server) = thread::scope(|scope| {
+        let share = |stream| {
+            receive::<Result<Share, String>>(stream, SHARE_BYTES_MAX, patience)
+                .map_err(|it| it.to_string())?
+        };
+        let threads: Vec<_> = streams.iter().map(|it| scope.spawn(move || share(it))).collect();
+        let goes_on =
+            || !interrupt::is_set() && !threads.iter().all(thread::ScopedJoinHandle::is_finished);
+        let server = target.observe(measure_at, duration, goes_on);
+        while goes_on() {
+            thread::sleep(WATCH_INTERVAL);
+        }
+        // After a signal this asks the agents for what they have. Otherwise they are done.
+        streams.iter().for_each(|it| drop(it.shutdown(Shutdown::Write)));
+        (
+            threads
+                .into_iter()
+                .map(|it| it.join().expect("reading does not panic"))
+                .collect::<Vec<_>>(),
+            server,
+        )
+    });
+    let mut round = Round { server, ..Round::new(Vec::new(), Timeline::new(measure_at), None) };
+    for (index, share) in shares.into_iter().enumerate() {
+        let share = share.map_err(|why| failed(index, why))?;
+        if share
+            .recorder
+            .by_operation()
+            .any(|(place, _)| place >= target.workload.operation_names().len())
+        {
+            return Err(failed(index, "its workload is another one".to_owned()));
+        }
+        round.recorder.add(&share.recorder);
+        round.timeline.import(&share.buckets);
+        round.window = round.window.max(share.window);
+        round.failure = round.failure.or_else(|| share.partial.map(|why| failed(index, why)));
+        round.busy_share = round.busy_share.max(share.busy_share);
+        round.starved_share = round.starved_share.max(share.starved_share);
+    }
+    Ok(round)
+}
+
+/// A connection to an agent that is ready to begin.
+fn engage(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
+    let text = |error: io::Error| error.to_string();
+    let (agents, version) = (&target.options.agents, env!("CARGO_PKG_VERSION").to_owned());
+    let (url, arguments) = (target.url.clone(), target.options.arguments());
+    let order = Order { token: token()?, version, url, arguments, index, count: agents.len() };
+    let address =
+        agents[index].to_socket_addrs().map_err(text)?.next().ok_or("no address of that name")?;
+    let is_local = |it: &super::address::Endpoint| {
+        it.address.as_socket().is_none_or(|it| it.ip().is_loopback())
+    };
+    if !address.ip().is_loopback() && target.address.endpoints.iter().any(is_local) {
+        return Err(format!(
+            "there {} is another server: give an address that it can reach",
+            target.address.name()
+        ));
+    }
+    let stream = TcpStream::connect_timeout(&address, ORDER_TIMEOUT).map_err(text)?;
+    stream.set_nodelay(true).and_then(|()| send(&stream, &order)).map_err(text)?;
+    receive::<Result<(), String>>(&stream, ORDER_BYTES_MAX, READY_TIMEOUT).map_err(text)??;
+    Ok(stream)
+}

@@ -1,0 +1,82 @@
+//! Asks servers what they are, and a cluster which primary has which slots.
+
+use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_core::resp::Value;
+
+use super::address::{Address, Endpoint, Protocol};
+use super::probe::{Info, Probe};
+use crate::target::Failure;
+
+/// Other servers name a version of Redis, too, so that comes last.
+const PROGRAMS: [(&str, &str); 4] = [
+    ("gridkv_version", "GridKV"),
+    ("valkey_version", "Valkey"),
+    ("dragonfly_version", "Dragonfly"),
+    ("redis_version", "Redis"),
+];
+
+/// The address at `url`, with all primaries if slots are followed, and the name and version of the program if it tells them.
+///
+/// # Errors
+///
+/// When no server answers: a member of a cluster may be away.
+pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> {
+    let mut address = Address::parse(url)?;
+    let mut answers: Vec<_> =
+        (0..address.endpoints.len()).map(|it| Probe::open(&address, it)).collect();
+    let asked = answers.iter().position(Result::is_ok).unwrap_or(0);
+    let mut probe = answers.swap_remove(asked)?;
+    if address.protocol != Protocol::Resp {
+        return Ok((address, None));
+    }
+    // A user may lack the right to it.
+    let info = probe.info("INFO").unwrap_or_default();
+    // Any node of GridKV serves any key.
+    let redirects = info.get("cluster_enabled").is_some_and(|it| it == "1")
+        && !info.contains_key("gridkv_version");
+    if address.follows_slots.unwrap_or(redirects) {
+        let refused = |text| Failure::Refused { target: address.name(), text };
+        let slots = probe.call("CLUSTER SLOTS").map_err(|error| refused(error.to_string()))?;
+        let found = primaries(&slots, &address.endpoints[asked].host);
+        let (servers, owners) =
+            found.ok_or_else(|| refused("CLUSTER SLOTS names no primary".to_owned()))?;
+        address.endpoints = servers.iter().map(|it| Endpoint::at(it)).collect::<Result<_, _>>()?;
+        address.owners = owners;
+    }
+    Ok((address, program(&info)))
+}
+
+fn program(info: &Info) -> Option<String> {
+    let (version, name) =
+        PROGRAMS.iter().find_map(|(field, name)| Some((info.get(*field)?, name)))?;
+    let version: String = version.chars().filter(char::is_ascii_graphic).take(20).collect();
+    Some(format!("{name} {version}"))
+}
+
+/// The primaries in a reply to `CLUSTER SLOTS` as `HOST:PORT`, and the index of each slot's. A node without a known name is
+/// on the host that was asked; a slot without a node goes to the first, which refuses it.
+fn primaries(reply: &Value, asked_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
+    let Value::Array(ranges) = reply else { return None };
+    let (mut servers, mut owners) = (Vec::new(), vec![0; SLOT_COUNT.into()]);
+    for range in ranges {
+        let Value::Array(range) = range else { return None };
+        let [Value::Integer(first), Value::Integer(last), Value::Array(node), ..] = &range[..]
+        else {
+            return None;
+        };
+        let [host, Value::Integer(port), ..] = &node[..] else { return None };
+        let host = match host {
+            Value::Bulk(host) if !matches!(&host[..], b"" | b"?") => str::from_utf8(host).ok()?,
+            _ => asked_host,
+        };
+        let server =
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let index = servers.iter().position(|it| *it == server).unwrap_or_else(|| {
+            servers.push(server);
+            servers.len() - 1
+        });
+        let slots = usize::try_from(*first).ok()?..=usize::try_from(*last).ok()?;
+        owners.get_mut(slots)?.fill(u16::try_from(index).ok()?);
+    }
+    (!servers.is_empty()).then_some((servers, owners))
+}

@@ -1,0 +1,100 @@
+//! Requests on their way to a connection.
+//!
+//! Where any server takes any key, all connections are one lane. A cluster whose slots are followed has a lane for each
+//! primary. Requests are drawn as for one server, and wait in the lane of their key: so hot keys make hot nodes, and the
+//! batches of a pipeline stay full.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use gridkv_cluster::Slot;
+
+use super::address::Address;
+use crate::workload::{Generator, Pick};
+
+#[derive(Default)]
+struct Lane {
+    /// Connections with room for requests, the one that waits for the longest first.
+    ready: VecDeque<usize>,
+    /// Requests with their intended starts.
+    queued: VecDeque<(Pick, Instant)>,
+}
+
+pub(super) struct Lanes {
+    /// The endpoint of each slot; empty unless slots are followed.
+    owners: Vec<u16>,
+    lanes: Vec<Lane>,
+    queued_count: usize,
+}
+
+/// A cluster's reply that another node serves a key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Redirect {
+    pub(super) endpoint: usize,
+    /// Whether the slot is still moving, so that the other node serves the key only after an `ASKING`.
+    pub(super) is_ask: bool,
+}
+
+impl Lanes {
+    pub(super) fn new(address: &Address) -> Self {
+        let count = if address.owners.is_empty() { 1 } else { address.endpoints.len() };
+        let lanes = (0..count).map(|_| Lane::default()).collect();
+        Self { owners: address.owners.clone(), lanes, queued_count: 0 }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.lanes.len()
+    }
+
+    pub(super) const fn queued_count(&self) -> usize {
+        self.queued_count
+    }
+
+    #[inline]
+    pub(super) fn queued_in(&self, lane: usize) -> usize {
+        self.lanes[lane].queued.len()
+    }
+
+    /// Draws a request, and queues it in its lane.
+    #[inline]
+    pub(super) fn draw(&mut self, requests: &mut Generator, intended_at: Instant) {
+        let pick = requests.pick();
+        let lane = if self.owners.is_empty() {
+            0
+        } else {
+            self.owners[usize::from(Slot::of(requests.key(pick)).number())]
+        };
+        self.lanes[usize::from(lane)].queued.push_back((pick, intended_at));
+        self.queued_count += 1;
+    }
+
+    /// The oldest request of a lane.
+    #[inline]
+    pub(super) fn take(&mut self, lane: usize) -> Option<(Pick, Instant)> {
+        self.lanes[lane].queued.pop_front().inspect(|_| self.queued_count -= 1)
+    }
+
+    /// The connections to `endpoint`, or to all where slots are not followed, that have room.
+    #[inline]
+    pub(super) fn ready(&mut self, endpoint: usize) -> &mut VecDeque<usize> {
+        &mut self.lanes[if self.owners.is_empty() { 0 } else { endpoint }].ready
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        self.lanes.iter().any(|it| !it.ready.is_empty())
+    }
+
+    /// Reads an error such as `MOVED 3999 127.0.0.1:6381`, and notes a slot's new owner. `None` for other errors, and for a
+    /// node that had no slot when the measurement began.
+    pub(super) fn redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
+        let mut words = error.split(' ');
+        let is_ask = words.next().filter(|it| ["MOVED", "ASK"].contains(it))? == "ASK";
+        let owner = self.owners.get_mut(words.next()?.parse::<usize>().ok()?)?;
+        let (host, port) = words.next()?.rsplit_once(':')?;
+        let endpoint = address.endpoint_at(host, port.parse().ok()?)?;
+        if !is_ask {
+            *owner = u16::try_from(endpoint).ok()?;
+        }
+        Some(Redirect { endpoint, is_ask })
+    }
+}

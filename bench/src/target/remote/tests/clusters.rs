@@ -1,0 +1,154 @@
+//! Two primaries that redirect as those of Redis do.
+
+use std::sync::Mutex;
+use std::sync::atomic::AtomicU16;
+
+use gridkv_cluster::Slot;
+use gridkv_core::rdb::Commands;
+
+use super::*;
+
+#[derive(Default)]
+struct Cluster {
+    ports: [u16; 2],
+    /// The first slot of the second node. `CLUSTER SLOTS` always says 8192.
+    border: AtomicU16,
+    /// Whether slots beyond 8192 that the first node has are still moving to it.
+    is_moving: AtomicBool,
+    redirect_count: AtomicU64,
+    /// The keys that each node has served.
+    served: Mutex<[Vec<Vec<u8>>; 2]>,
+}
+
+impl Cluster {
+    fn start(border: u16) -> Arc<Self> {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let ports = listeners.each_ref().map(|it| it.local_addr().unwrap().port());
+        let cluster = Arc::new(Self { ports, border: border.into(), ..Self::default() });
+        for (node, listener) in listeners.into_iter().enumerate() {
+            let cluster = Arc::clone(&cluster);
+            thread::spawn(move || {
+                for stream in listener.incoming().flatten() {
+                    let cluster = Arc::clone(&cluster);
+                    thread::spawn(move || cluster.serve(node, &stream));
+                }
+            });
+        }
+        cluster
+    }
+
+    fn serve(&self, node: usize, mut stream: &TcpStream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let mut input = io::BufReader::new(stream);
+        if io::BufRead::fill_buf(&mut input)? == b"PING\r\n" {
+            input.read_exact(&mut [0; 6])?;
+            stream.write_all(b"+PONG\r\n")?;
+        }
+        let mut is_asking = false;
+        for words in Commands::new(input) {
+            let words = words?;
+            stream.write_all(self.reply(node, &words, is_asking).as_bytes())?;
+            is_asking = words[0] == b"ASKING";
+        }
+        Ok(())
+    }
+
+    fn reply(&self, node: usize, words: &[Vec<u8>], is_asking: bool) -> String {
+        let range =
+            |first, last, port| format!("*3\r\n:{first}\r\n:{last}\r\n*2\r\n$0\r\n\r\n:{port}\r\n");
+        match &words[0][..] {
+            b"INFO" => return "$17\r\ncluster_enabled:1\r\n".to_owned(),
+            b"CLUSTER" => {
+                return format!(
+                    "*2\r\n{}{}",
+                    range(0, 8191, self.ports[0]),
+                    range(8192, 16383, self.ports[1])
+                );
+            }
+            b"GET" | b"SET" => {}
+            _ => return "+OK\r\n".to_owned(),
+        }
+        let slot = Slot::of(&words[1]).number();
+        let owner = usize::from(slot >= self.border.load(Ordering::Relaxed));
+        let is_moving = self.is_moving.load(Ordering::Relaxed) && owner == 0 && slot >= 8192;
+        if node == owner && (is_asking || !is_moving) {
+            self.served.lock().unwrap()[node].push(words[1].clone());
+            return "+OK\r\n".to_owned();
+        }
+        self.redirect_count.fetch_add(1, Ordering::Relaxed);
+        format!(
+            "-{} {slot} 127.0.0.1:{}\r\n",
+            if is_moving && node == 1 { "ASK" } else { "MOVED" },
+            self.ports[1 - node]
+        )
+    }
+
+    fn target(&self, query: &str, options: &str) -> RemoteTarget {
+        open_url(
+            &format!("resp://127.0.0.1:{}{query}", self.ports[1]),
+            &format!("--warmup 0s {options}"),
+        )
+        .unwrap()
+    }
+}
+
+#[test]
+fn each_key_is_loaded_once_at_its_primary() {
+    let cluster = Cluster::start(8192);
+    assert_eq!(
+        cluster.target("", "--load --keys 1001 -c 1 --threads 3").prepare().unwrap().primaries,
+        Some(2)
+    );
+    let mut keys = cluster.served.lock().unwrap().concat();
+    keys.sort_unstable();
+    assert_eq!((keys.len(), cluster.redirect_count.load(Ordering::Relaxed)), (1001, 0));
+    assert!(keys.windows(2).all(|it| it[0] != it[1]));
+    assert!(
+        cluster
+            .target("?slots=no", "--load --keys 100")
+            .prepare()
+            .unwrap_err()
+            .to_string()
+            .contains("MOVED")
+    );
+}
+
+#[test]
+fn own_command_goes_where_its_whole_key_is() {
+    let cluster = Cluster::start(8192);
+    let mut options = parse_measure("in-core", "-n 200 -c 2 --warmup 0s --mix own=1");
+    options.workload.own_commands.push(CommandTemplate::parse("own=GET other:{key}").unwrap());
+    let url = format!("resp://127.0.0.1:{}", cluster.ports[0]);
+    RemoteTarget::open(&url, options.workload.workload().unwrap(), options)
+        .unwrap()
+        .measure()
+        .unwrap();
+    assert_eq!(cluster.redirect_count.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn hot_key_makes_a_hot_node() {
+    let cluster = Cluster::start(8192);
+    let recorder = cluster.target("", "--keys 1 -n 500 -c 4 -P 8").measure().unwrap().recorder;
+    let counts = cluster.served.lock().unwrap().each_ref().map(Vec::len);
+    assert!(recorder.completed == 500 && counts.contains(&500), "{counts:?}");
+}
+
+#[test]
+fn moved_and_moving_slots_are_followed() {
+    for (is_moving, pace) in [(false, "-P 4"), (true, "-P 4"), (true, "--rate 50000 --mix rmw=1")] {
+        let cluster = Cluster::start(12_000);
+        cluster.is_moving.store(is_moving, Ordering::Relaxed);
+        let recorder = cluster
+            .target("", &format!("--keys 20 -n 2000 -c 4 {pace}"))
+            .measure()
+            .unwrap()
+            .recorder;
+        assert_eq!((recorder.completed, recorder.errors.failed_requests()), (2000, 0), "{pace}");
+        let redirect_count = cluster.redirect_count.load(Ordering::Relaxed);
+        assert!(
+            redirect_count > 0 && (redirect_count > 100) == is_moving,
+            "only a move is remembered: {redirect_count}"
+        );
+    }
+}

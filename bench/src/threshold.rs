@@ -1,0 +1,130 @@
+//! Conditions that fail a build: `--fail-if`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::report::units;
+use crate::statistics::Estimate;
+use crate::summary::{Figure, Summary};
+
+/// A condition such as `p99>5ms`, or for ratios `rate<0.95`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Threshold {
+    text: String,
+    figure: Figure,
+    is_above: bool,
+    /// In microseconds, if it is a time.
+    limit: f64,
+    is_time: bool,
+}
+
+impl FromStr for Threshold {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = |(name, limit): (&str, &str)| {
+            let figure =
+                Figure::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
+            let number = limit.trim().parse().ok().filter(|it: &f64| it.is_finite());
+            let time =
+                || humantime::parse_duration(limit.trim()).ok().map(|it| it.as_secs_f64() * 1e6);
+            let (limit, is_above) = (number.or_else(time)?, text.contains('>'));
+            Some(Self { text: text.to_owned(), figure, is_above, limit, is_time: number.is_none() })
+        };
+        text.split_once(['<', '>'])
+            .and_then(parse)
+            .ok_or("expected rate, p50, p99, p99.9 or cpu, < or >, and a limit, as in 'p99>5ms'")
+    }
+}
+
+impl fmt::Display for Threshold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--fail-if '{}'", self.text)
+    }
+}
+
+impl Threshold {
+    /// Checks that the limit has the unit of what it is held against.
+    ///
+    /// # Errors
+    ///
+    /// A sentence, if it has not.
+    pub fn check(&self, is_ratio: bool) -> Result<(), String> {
+        let why = match (self.is_time, self.figure) {
+            (true, _) if is_ratio => "a comparison has ratios: give a number, as in 'p99>1.2'",
+            (true, Figure::Rate) => "a rate is a number of requests a second",
+            (false, figure) if !is_ratio && figure != Figure::Rate => {
+                "give a time, as in 'p99>5ms'"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("{self}: {why}"))
+    }
+
+    /// A sentence if the condition holds: for the whole interval, or for a figure that was measured once.
+    ///
+    /// # Errors
+    ///
+    /// A sentence, if the figure was not measured, or a ratio has no interval.
+    pub fn judge(
+        &self,
+        figures: &Summary<Estimate>,
+        is_ratio: bool,
+    ) -> Result<Option<String>, String> {
+        let name = self.figure.name();
+        let found = figures.get(self.figure).ok_or_else(|| {
+            format!(
+                "{self}: {name} was not measured, or not in each round, or only as a lower bound"
+            )
+        })?;
+        let single = (!is_ratio).then_some((found.mean, found.mean));
+        let interval = found.interval().or(single);
+        let (low, high) = interval
+            .ok_or_else(|| format!("{self}: one run has no interval: save both with --rounds 5"))?;
+        let holds = if self.is_above { low > self.limit } else { high < self.limit };
+        let format = if self.is_time { units::time } else { units::digits };
+        Ok(holds.then(|| format!("{self} holds: {name} is {}", units::estimate(found, format))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn judge(
+        text: &str,
+        mean: f64,
+        interval: Option<(f64, f64)>,
+        is_ratio: bool,
+    ) -> Result<bool, String> {
+        let threshold: Threshold = text.parse()?;
+        threshold.check(is_ratio)?;
+        let (interval_low, interval_high) = interval.unzip();
+        let found = Estimate { count: 5, mean, interval_low, interval_high };
+        let figures = Summary { server_cpu_us_per_request: None, ..Summary::new(|_| Some(found)) };
+        Ok(threshold.judge(&figures, is_ratio)?.is_some())
+    }
+
+    #[test]
+    fn condition_holds_only_for_the_whole_interval() {
+        assert_eq!(judge("rate<0.95", 0.9, Some((0.85, 0.94)), true), Ok(true));
+        assert_eq!(judge("rate<0.95", 0.9, Some((0.8, 1.0)), true), Ok(false));
+        assert_eq!(judge("p99 > 5ms", 5001.0, None, false), Ok(true));
+        assert_eq!(judge("p99>5ms", 6000.0, Some((4000.0, 9000.0)), false), Ok(false));
+    }
+
+    #[test]
+    fn condition_that_cannot_be_judged_never_passes() {
+        for (text, is_ratio) in [
+            ("p99>5", false),
+            ("p99>5ms", true),
+            ("rate<1s", false),
+            ("p98>1ms", false),
+            ("rate<NaN", false),
+            ("cpu>1us", false),
+            ("rate<1", true),
+        ] {
+            assert!(judge(text, 1.0, None, is_ratio).is_err(), "{text}");
+        }
+    }
+}

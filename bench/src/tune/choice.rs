@@ -1,0 +1,216 @@
+//! Which options are tried, and which of them go on to the search for the knee. No I/O.
+
+use clap::ValueEnum;
+use serde::Serialize;
+
+use crate::rounds::Row;
+use crate::server::Values;
+use crate::statistics::{Ratio, Verdict};
+use crate::summary::{Figure, Summary};
+
+/// What a power failure may take of the writes that were answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// Nothing.
+    None,
+    /// Those of the last second.
+    #[value(name = "1s")]
+    #[serde(rename = "1s")]
+    Second,
+    /// All of them.
+    Any,
+}
+
+/// What may become of a trial.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// It is chosen if it is better.
+    Candidate,
+    /// It may lose more than was allowed, and only shows the price of safety.
+    Unsafe,
+    /// It changes the clients, which is up to their developers.
+    Advice,
+}
+
+/// One option with another value than its default.
+#[derive(Clone, Debug, Serialize)]
+pub struct Trial {
+    /// The option.
+    pub option: &'static str,
+    /// Its value.
+    pub value: String,
+    /// What may become of it.
+    pub role: Role,
+    /// Its figures divided by those of the defaults, in closed loops.
+    pub ratios: Summary<Ratio>,
+    /// Its measurements.
+    pub row: Row,
+}
+
+impl Trial {
+    fn verdict(&self, figure: Figure) -> Option<Verdict> {
+        Some(self.ratios.get(figure)?.verdict)
+    }
+
+    /// Whether further rounds may change what becomes of it.
+    pub(super) fn is_open(&self) -> bool {
+        match self.verdict(Figure::Rate) {
+            Some(Verdict::Lower) => false,
+            Some(Verdict::Higher) => self.role == Role::Candidate,
+            _ => self.row.refusal.is_none(),
+        }
+    }
+
+    /// Whether it may be chosen, and is faster; or is not slower, and has less of `figure`.
+    fn is_better(&self, figure: Figure) -> bool {
+        let is_better = match self.verdict(Figure::Rate) {
+            Some(Verdict::Higher) => true,
+            Some(Verdict::NoDifference) => self.verdict(figure) == Some(Verdict::Lower),
+            _ => false,
+        };
+        is_better && self.role == Role::Candidate && self.row.is_fit(None)
+    }
+}
+
+/// The options that are tuned, with the values that they begin with.
+pub(super) fn defaults(is_embedded: bool, cpu_count: usize) -> Values {
+    let cores = if is_embedded { 1 } else { cpu_count }.to_string();
+    let options = [
+        ("cores", &*cores),
+        ("durability", "commit"),
+        ("idle", "auto"),
+        ("shards", "cores"),
+        ("storage", "file"),
+        ("sync", "auto"),
+    ];
+    let embedded =
+        [("pinned", "true"), ("shared_reads", "64MiB")].into_iter().filter(|_| is_embedded);
+    options
+        .into_iter()
+        .chain(embedded)
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+/// The trials for a server with `cpu_count` CPUs, or for an embedded engine. `connections` are those of the load.
+pub(super) fn trials(
+    is_embedded: bool,
+    cpu_count: usize,
+    connections: usize,
+    loss: Loss,
+) -> Vec<Trial> {
+    let defaults = defaults(is_embedded, cpu_count);
+    let allowed_from = |least| if loss >= least { Role::Candidate } else { Role::Unsafe };
+    let mut all: Vec<(&str, String, Role)> = Vec::new();
+    let fewer = (0..).map(|it| 1 << it).take_while(|it| *it < cpu_count);
+    all.extend(fewer.chain([cpu_count]).map(|it| ("cores", it.to_string(), Role::Candidate)));
+    let cores: usize = defaults["cores"].parse().expect("it was a number");
+    all.push(("shards", (4 * cores).to_string(), Role::Candidate));
+    let others = [
+        ("idle", "park", Role::Candidate),
+        ("idle", "poll", Role::Candidate),
+        ("sync", "fdatasync", Role::Candidate),
+        ("sync", "dsync", Role::Candidate),
+        ("storage", "lsm", Role::Candidate),
+        ("storage", "memory", allowed_from(Loss::Any)),
+        ("durability", "interval:1s", allowed_from(Loss::Second)),
+        ("durability", "none", allowed_from(Loss::Any)),
+    ];
+    all.extend(others.map(|(option, value, role)| (option, value.to_owned(), role)));
+    if is_embedded {
+        all.push(("shared_reads", "off".to_owned(), Role::Candidate));
+    } else {
+        let clients = [
+            ("connections", connections.div_ceil(4)),
+            ("connections", connections * 4),
+            ("pipeline", 4),
+            ("pipeline", 16),
+        ];
+        all.extend(clients.map(|(option, value)| (option, value.to_string(), Role::Advice)));
+    }
+    all.retain(|(option, value, _)| defaults.get(*option) != Some(value));
+    let trial = |(option, value, role)| Trial {
+        option,
+        value,
+        role,
+        ratios: Summary::default(),
+        row: Row::default(),
+    };
+    all.into_iter().map(trial).collect()
+}
+
+/// The defaults; those with the fastest or cheapest value of each option; and those with values that shorten latencies,
+/// too. None is there twice.
+pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
+    let rate = |it: &Trial| it.ratios.rate.map_or(0.0, |it| it.estimate.mean);
+    let mut finalists = vec![defaults.clone()];
+    for figures in [&[Figure::Cpu][..], &[Figure::Cpu, Figure::P99]] {
+        let mut better: Vec<&Trial> =
+            trials.iter().filter(|it| figures.iter().any(|figure| it.is_better(*figure))).collect();
+        better.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
+        let mut options = defaults.clone();
+        options.extend(better.iter().map(|it| (it.option.to_owned(), it.value.clone())));
+        if options["storage"] == "memory" {
+            options.extend(["durability", "sync"].map(|it| (it.to_owned(), defaults[it].clone())));
+        }
+        // Each core needs a shard.
+        if options["cores"] != defaults["cores"] {
+            options.insert("shards".to_owned(), defaults["shards"].clone());
+        }
+        if !finalists.contains(&options) {
+            finalists.push(options);
+        }
+    }
+    finalists
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::statistics::Estimate;
+
+    /// The options that the finalists change, when the trials have these ratios of rate and p99, and all others 1.
+    fn changes(loss: Loss, ratios: &[(&str, f64, f64)]) -> Vec<String> {
+        let (defaults, mut trials) = (defaults(false, 4), trials(false, 4, 50, loss));
+        for trial in &mut trials {
+            let found =
+                ratios.iter().find(|it| it.0 == format!("{}={}", trial.option, trial.value));
+            let (_, rate, p99) = found.copied().unwrap_or(("", 1.0, 1.0));
+            let noisy = |mean: f64| Ratio::of([0.97, 1.0, 1.03].map(|it| (mean * it, 1.0)), 1);
+            trial.ratios = Summary { rate: noisy(rate), p99_us: noisy(p99), ..Summary::default() };
+            trial.row.means.rate = Some(Estimate::single(rate));
+        }
+        let changed = |mut options: Values| {
+            options.retain(|name, value| defaults[name] != *value);
+            crate::report::words::knobs(&options)
+        };
+        finalists(&defaults, &trials).into_iter().map(changed).collect()
+    }
+
+    #[test]
+    fn speed_never_decides_what_may_be_lost() {
+        let fast = [
+            ("durability=interval:1s", 3.0, 0.1),
+            ("durability=none", 4.0, 0.1),
+            ("storage=memory", 5.0, 0.1),
+        ];
+        assert_eq!(changes(Loss::None, &fast), [""]);
+        assert_eq!(changes(Loss::Second, &fast), ["", "durability=interval:1s"]);
+        assert_eq!(changes(Loss::Any, &fast), ["", "storage=memory"]);
+    }
+
+    #[test]
+    fn only_shown_gains_reach_the_final() {
+        let ratios = [
+            ("cores=2", 1.3, 1.0),
+            ("cores=1", 1.2, 1.0),
+            ("sync=dsync", 1.02, 1.0),
+            ("idle=poll", 1.0, 0.5),
+            ("storage=lsm", 0.6, 0.5),
+            ("pipeline=16", 9.0, 1.0),
+        ];
+        assert_eq!(changes(Loss::None, &ratios), ["", "cores=2", "cores=2 idle=poll"]);
+    }
+}

@@ -1,0 +1,277 @@
+//! Finds the options of a node, or of an embedded engine, for a workload on this machine.
+//!
+//! 1. Looks at the machine, divides its CPUs between server and load, and measures the load's own limit against `respond`.
+//! 2. Tries one option at a time beside the defaults, in closed loops. What is settled gets no further rounds.
+//! 3. Searches the knees of the finalists and of the rivals in turn. Of equal finalists the cheapest wins.
+//!
+//! The trials only nominate, so their intervals are not widened for their number: a value that was lucky loses the final.
+
+mod choice;
+mod look;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+pub use self::choice::{Loss, Role, Trial};
+pub use self::look::Look;
+use crate::arena::{Arena, Contender};
+use crate::options::{
+    CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneOptions, Tuned,
+};
+use crate::report::{Setting, SweepReport, TuneReport, words};
+use crate::rounds::{Row, Turn, best, complete_curves, take_round};
+use crate::server::{CommandTemplate, Side, TargetTemplate, Values};
+use crate::summary::Summary;
+use crate::sweep::knob;
+use crate::text;
+
+/// Rounds of each phase: this many whatever the budget is, and no more than this.
+const ROUND_COUNT_MIN: usize = 3;
+const ROUND_COUNT_MAX: usize = 10;
+
+/// The share of the budget after which the trials end, and the searches.
+const TRIALS_SHARE: f64 = 0.55;
+const SEARCHES_SHARE: f64 = 0.95;
+
+/// Carries out `tune`.
+pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, String> {
+    let begun_at = Instant::now();
+    let turn = options.search.turn()?;
+    let bound = turn.bound.expect("a search has a bound");
+    let tuner = Tuner::new(options)?;
+    let directory = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let look = Look::take(&directory)
+        .map_err(|error| format!("cannot write in {}: {error}", directory.display()))?;
+    let mut setting = Setting::of(command, &tuner.measure, &[tuner.target()])?;
+    setting.load.search();
+    let generator_rate = tuner.generator_rate()?;
+    // A rival that cannot be started is found before minutes are spent.
+    for rival in tuner.rivals(0)? {
+        let mut arena = Arena::new(&tuner.server);
+        arena.add(rival).and_then(|(index, _)| arena.measure(index, None))?;
+    }
+
+    let defaults = choice::defaults(tuner.is_embedded(), tuner.cpu_count);
+    let trials = tuner.try_options(&defaults, begun_at + options.budget.mul_f64(TRIALS_SHARE))?;
+    let mut finalists = choice::finalists(&defaults, &trials);
+
+    let mut arena = Arena::new(&tuner.server);
+    let ours =
+        finalists.iter().enumerate().map(|(group, it)| tuner.contender(&defaults, it, group));
+    let contenders =
+        ours.collect::<Result<Vec<_>, _>>()?.into_iter().chain(tuner.rivals(finalists.len())?);
+    let mut rows: Vec<Row> =
+        contenders.map(|it| Ok(Row::new(arena.add(it)?.0))).collect::<Result<_, String>>()?;
+    let searched = in_rounds(begun_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
+        take_round(&mut arena, &mut rows.iter_mut().collect::<Vec<_>>(), round, turn).map(|()| true)
+    });
+    let partial = searched.and_then(|()| complete_curves(&mut arena, &mut rows, bound)).err();
+    rows.iter_mut().for_each(|it| it.describe(&arena));
+    let best = best(&rows[..finalists.len()], Some(bound));
+    Ok(TuneReport {
+        look,
+        loss: options.loss,
+        need: options.need,
+        generator_rate,
+        server_cpu_count: tuner.cpu_count,
+        trials,
+        finalist_count: finalists.len(),
+        chosen: best.first().map(|it| finalists.swap_remove(*it)),
+        finals: SweepReport { setting, knobs: Vec::new(), bound: Some(bound), partial, best, rows },
+    })
+}
+
+/// Takes rounds while `round` wants another, and one as long as the last would end before the deadline.
+fn in_rounds(
+    deadline: Instant,
+    mut round: impl FnMut(usize) -> Result<bool, String>,
+) -> Result<(), String> {
+    let mut last = Duration::ZERO;
+    for number in 0..ROUND_COUNT_MAX {
+        let begun_at = Instant::now();
+        if (number >= ROUND_COUNT_MIN && begun_at + last > deadline) || !round(number)? {
+            break;
+        }
+        last = begun_at.elapsed();
+    }
+    Ok(())
+}
+
+/// The options, with the CPUs divided.
+struct Tuner<'a> {
+    options: &'a TuneOptions,
+    server: ServerOptions,
+    measure: MeasureOptions,
+    /// The number of CPUs for the cores.
+    cpu_count: usize,
+}
+
+impl<'a> Tuner<'a> {
+    fn new(options: &'a TuneOptions) -> Result<Self, String> {
+        let (mut server, mut measure) =
+            (options.server.clone(), MeasureOptions { load: true, ..options.measure.clone() });
+        if !measure.agents.is_empty() {
+            return Err(
+                "the servers of `tune` serve this machine only: leave out --agent".to_owned()
+            );
+        }
+        let allowed = look::allowed_cpus();
+        let rest = |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
+        // A request costs the load about as much as the server.
+        let share = allowed.len().div_ceil(2);
+        let of_server = server
+            .server_cpus
+            .take()
+            .map(|it| it.0)
+            .or_else(|| rest(&measure.client_cpus.as_ref()?.0));
+        let of_server = of_server.unwrap_or_else(|| allowed.iter().copied().take(share).collect());
+        if options.what == Tuned::Server {
+            measure.client_cpus = measure.client_cpus.or_else(|| rest(&of_server).map(CpuList));
+            if measure.threads == 1 {
+                measure.threads = measure
+                    .client_cpus
+                    .as_ref()
+                    .map_or(1, |it| it.0.len())
+                    .min(measure.connections);
+            }
+        }
+        let cpu_count = of_server.len();
+        server.server_cpus = Some(CpuList(of_server));
+        let tuner = Self { options, server, measure, cpu_count };
+        tuner.measure.check_search(&tuner.target())?;
+        Ok(tuner)
+    }
+
+    fn is_embedded(&self) -> bool {
+        self.options.what == Tuned::Embedded
+    }
+
+    /// A target of the kind that is tuned.
+    fn target(&self) -> TargetName {
+        if self.is_embedded() {
+            TargetName::Embedded
+        } else {
+            TargetName::Remote(TargetTemplate::AUTO.to_owned())
+        }
+    }
+
+    fn started(
+        &self,
+        name: Option<String>,
+        words: Vec<String>,
+        group: usize,
+    ) -> Result<Contender, String> {
+        let side = Side::new(&TargetTemplate::Auto, &[CommandTemplate::new(words)], "", "--cmd")
+            .map_err(text)?;
+        Ok(Contender { name, side, group, knobs: Values::new(), measure: self.measure.clone() })
+    }
+
+    /// GridKV with these options, named by those that are not the defaults.
+    fn contender(
+        &self,
+        defaults: &Values,
+        options: &Values,
+        group: usize,
+    ) -> Result<Contender, String> {
+        let mut changed = options.clone();
+        changed.retain(|name, value| defaults[name] != *value);
+        let name = Some(if changed.is_empty() {
+            "GridKV, defaults".to_owned()
+        } else {
+            format!("GridKV, {}", words::knobs(&changed))
+        });
+        let mut settings =
+            vec![EngineSetting { name: "data".to_owned(), value: "{dir}/data".to_owned() }];
+        settings
+            .extend(options.clone().into_iter().map(|(name, value)| EngineSetting { name, value }));
+        settings.extend(self.measure.engine.settings.iter().cloned());
+        if self.is_embedded() {
+            let side = Side::new(&TargetTemplate::Plain(TargetName::Embedded), &[], "", "--cmd")
+                .map_err(text)?;
+            let mut measure = self.measure.clone();
+            measure.engine.settings = settings;
+            return Ok(Contender { name, side, group, knobs: Values::new(), measure });
+        }
+        let program =
+            crate::cluster::nodes::program(self.options.gridkv.as_deref()).map_err(text)?;
+        let fixed = [&program.display().to_string(), "--listen=127.0.0.1:{port}", "--admin=off"]
+            .map(str::to_owned);
+        let flags =
+            settings.iter().map(|it| format!("--{}={}", it.name.replace('_', "-"), it.value));
+        self.started(name, fixed.into_iter().chain(flags).collect(), group)
+    }
+
+    /// The servers of `--beside`. A program that is only named is taken for Redis or Valkey, and made as safe.
+    fn rivals(&self, first_group: usize) -> Result<Vec<Contender>, String> {
+        let safety = match self.options.loss {
+            Loss::None => "--appendonly yes --appendfsync always",
+            Loss::Second => "--appendonly yes --appendfsync everysec",
+            Loss::Any => "--appendonly no",
+        };
+        let rival = |(command, group): (&CommandTemplate, usize)| {
+            let mut words = command.words().to_vec();
+            if words.len() == 1 {
+                let fixed =
+                    ["--port", "{port}", "--bind", "127.0.0.1", "--dir", "{dir}", "--save", ""];
+                words.extend(fixed.into_iter().chain(safety.split(' ')).map(str::to_owned));
+            }
+            self.started(None, words, group)
+        };
+        self.options.beside.iter().zip(first_group..).map(rival).collect()
+    }
+
+    /// The rate of the load against a server that does nothing.
+    fn generator_rate(&self) -> Result<Option<f64>, String> {
+        if self.is_embedded() {
+            return Ok(None);
+        }
+        let own = std::env::current_exe().map_err(text)?.display().to_string();
+        let words = [&own, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
+        let mut responder = self.started(None, words.into(), 0)?;
+        responder.measure.load = false;
+        let mut arena = Arena::new(&self.server);
+        Ok(arena.add(responder).and_then(|(index, _)| arena.measure(index, None))?.rate)
+    }
+
+    fn try_options(&self, defaults: &Values, deadline: Instant) -> Result<Vec<Trial>, String> {
+        let mut trials = choice::trials(
+            self.is_embedded(),
+            self.cpu_count,
+            self.measure.connections,
+            self.options.loss,
+        );
+        let mut arena = Arena::new(&self.server);
+        let mut baseline = Row::new(arena.add(self.contender(defaults, defaults, 0)?)?.0);
+        for (trial, group) in trials.iter_mut().zip(1..) {
+            let mut contender = self.contender(defaults, defaults, 0)?;
+            if trial.role == Role::Advice {
+                knob::apply(trial.option, &trial.value, &mut contender.measure)?;
+            } else {
+                let mut options = defaults.clone();
+                options.insert(trial.option.to_owned(), trial.value.clone());
+                contender = self.contender(defaults, &options, group)?;
+            }
+            contender.name = Some(format!("{}={}", trial.option, trial.value));
+            trial.row = Row::new(arena.add(contender)?.0);
+        }
+        in_rounds(deadline, |round| {
+            let open = trials.iter_mut().filter(|it| round < ROUND_COUNT_MIN || it.is_open());
+            let mut rows: Vec<&mut Row> = open.map(|it| &mut it.row).collect();
+            // In the middle, it is near to all.
+            rows.insert(rows.len() / 2, &mut baseline);
+            if round % 2 == 1 {
+                rows.reverse();
+            }
+            take_round(&mut arena, &mut rows, 0, Turn::default())?;
+            trials
+                .iter_mut()
+                .for_each(|it| it.ratios = Summary::ratios(&it.row.rounds, &baseline.rounds, 1));
+            baseline.refusal.clone().map_or_else(
+                || Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_open)),
+                Err,
+            )
+        })?;
+        trials.iter_mut().for_each(|it| it.row.describe(&arena));
+        Ok(trials)
+    }
+}

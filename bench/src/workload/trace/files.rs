@@ -1,0 +1,165 @@
+//! The formats of traces.
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+
+use gridkv_core::rdb::{Commands, Entries, Value};
+
+use super::{BYTES_MAX, Builder, VALUE_BYTES_MAX, len_of};
+use crate::workload::Operation;
+
+/// Adds the content of a file, whose first bytes tell its format.
+pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()> {
+    let mut head = Vec::new();
+    file.by_ref().take(64).read_to_end(&mut head)?;
+    let begins = |with: &str| head.starts_with(with.as_bytes());
+    let has_version = |name: &str| begins(name) && head.get(name.len()) == Some(&b'0');
+    let (is_dump, is_log) =
+        (has_version("REDIS") || has_version("VALKEY"), begins("*") || begins("#TS:"));
+    let after_time = head.iter().position(|it| !b"0123456789.OK\r\n".contains(it));
+    let is_monitor = after_time.is_some_and(|at| at > 0 && head[at..].starts_with(b" ["));
+    let input = BufReader::new(head.as_slice().chain(file));
+    match (is_dump, is_log, is_monitor) {
+        (true, ..) => dump(input, builder),
+        (_, true, _) => append_only(input, builder),
+        (.., true) => monitor(input, builder),
+        _ => table(input, builder),
+    }
+}
+
+fn invalid(line: u64, why: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"))
+}
+
+fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+    let mut entries = Entries::new(input)?;
+    while builder.has_room() {
+        let Some(entry) = entries.next().transpose()? else {
+            return append_only(entries.into_rest(), builder);
+        };
+        match entry.value {
+            Value::String(value) => _ = builder.key(&entry.key, Some(len_of(&value)), true),
+            Value::Other(kind) => builder.leave_out(&format!("of type {kind}")),
+        }
+    }
+    Ok(())
+}
+
+fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+    for words in Commands::new(input) {
+        match words {
+            _ if !builder.has_room() => break,
+            Ok(words) => builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            // The file of a running server may end anywhere.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Lines such as `1339518083.107412 [0 127.0.0.1:60866] "set" "key" "a\x00"`.
+fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+    let mut line = Vec::new();
+    for number in 1.. {
+        line.clear();
+        input.by_ref().take(BYTES_MAX as u64).read_until(b'\n', &mut line)?;
+        // A recording is ended by a signal, perhaps within a line.
+        if line.last() != Some(&b'\n') || !builder.has_room() {
+            break;
+        }
+        let line = line.trim_ascii();
+        if line.is_empty() || line == b"OK" {
+            continue;
+        }
+        let start = line.windows(3).position(|it| it == b"] \"");
+        let found = start.and_then(|at| Some((&line[..at], unquote(&line[at + 2..])?)));
+        let (client, words) = found.ok_or_else(|| invalid(number, "this is no line of MONITOR"))?;
+        // The commands of a script follow its own line, and it will send them again.
+        if !client.ends_with(b" lua") {
+            builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        }
+    }
+    Ok(())
+}
+
+/// Words in quotes, with the escapes of C.
+fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut words, mut bytes) = (Vec::new(), text.iter().copied());
+    while let Some(first) = bytes.find(|it| *it != b' ') {
+        if first != b'"' {
+            return None;
+        }
+        let mut word = Vec::new();
+        loop {
+            word.push(match bytes.next()? {
+                b'"' => break,
+                b'\\' => match bytes.next()? {
+                    b'n' => b'\n',
+                    b'r' => b'\r',
+                    b't' => b'\t',
+                    b'a' => 7,
+                    b'b' => 8,
+                    b'x' => u8::from_str_radix(
+                        str::from_utf8(&[bytes.next()?, bytes.next()?]).ok()?,
+                        16,
+                    )
+                    .ok()?,
+                    other => other,
+                },
+                other => other,
+            });
+        }
+        words.push(word);
+    }
+    Some(words)
+}
+
+/// A key in the first column, unless a header names the columns `key`, `op` and `size`.
+fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
+    let mut options = csv::ReaderBuilder::new();
+    // A file without line ends is one record.
+    let mut rows =
+        options.has_headers(false).flexible(true).from_reader(input.take(BYTES_MAX as u64 * 2));
+    let (mut key_at, mut operation_at, mut size_at) = (0, None, None);
+    for (row, line) in rows.byte_records().zip(1..) {
+        let row = row?;
+        let column = |names: &[&str]| {
+            row.iter().position(|cell| {
+                names.iter().any(|it| cell.trim_ascii().eq_ignore_ascii_case(it.as_bytes()))
+            })
+        };
+        if line == 1
+            && let Some(at) = column(&["key"])
+        {
+            (key_at, operation_at, size_at) =
+                (at, column(&["op", "operation", "command"]), column(&["size", "value_size"]));
+            continue;
+        }
+        if !builder.has_room() {
+            break;
+        }
+        let cell = |at| row.get(at).ok_or_else(|| invalid(line, "a column is missing"));
+        let word = |at| cell(at).map(|it| String::from_utf8_lossy(it).trim().to_lowercase());
+        let size = size_at.map(word).transpose()?.filter(|it| !it.is_empty()).map(|text| {
+            let size = text.parse().ok().filter(|it| *it <= VALUE_BYTES_MAX);
+            size.ok_or_else(|| invalid(line, "the size is no number of bytes up to 512 MiB"))
+        });
+        let operation = match operation_at.map(word).transpose()?.as_deref() {
+            None => None,
+            Some("get" | "gets" | "read") => Some(Operation::Get),
+            Some("set" | "add" | "replace" | "write") => Some(Operation::Set),
+            Some("del" | "delete") => Some(Operation::Delete),
+            Some("exists") => Some(Operation::Exists),
+            Some("incr") => Some(Operation::Increment),
+            Some("append") => Some(Operation::Append),
+            Some(other) => {
+                builder.leave_out(
+                    &other.chars().take(32).collect::<String>().escape_debug().to_string(),
+                );
+                continue;
+            }
+        };
+        builder.request(operation, cell(key_at)?, size.transpose()?);
+    }
+    Ok(())
+}

@@ -1,0 +1,284 @@
+//! Keys and requests from the files of a user.
+//!
+//! | file | gives |
+//! |---|---|
+//! | the output of `MONITOR` | requests, which are sent as they are |
+//! | an append-only file | the same, after the keys of its dump |
+//! | a dump (RDB) | the keys of strings, and the sizes of their values |
+//! | CSV | the keys of requests; with a header, also their operations and sizes |
+//!
+//! Requests are sent in order and then again from the start, at the pace of the options and over all connections. So
+//! commands that belong to one connection, or that administer the server, are left out and counted.
+
+mod files;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::path::PathBuf;
+
+use gridkv_core::resp::encode_command;
+
+use super::{CommandTemplate, Mix, Operation};
+
+/// What follows after this many bytes of keys and commands, or this many requests, is not read.
+const BYTES_MAX: usize = 1 << 30;
+const STEP_COUNT_MAX: usize = 20_000_000;
+const VALUE_BYTES_MAX: u32 = 512 << 20;
+const COMMAND_COUNT_MAX: usize = 200;
+
+/// Commands that are not replayed: they change a connection, block it, or act on the whole server.
+const LEFT_OUT: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
+    bzpopmin client cluster config debug discard exec failover flushall flushdb function gridkv hello migrate module \
+    monitor multi psubscribe psync punsubscribe quit readonly readwrite replconf replicaof reset save script select \
+    shutdown slaveof ssubscribe subscribe sunsubscribe swapdb sync unsubscribe unwatch wait waitaof watch xread xreadgroup";
+
+/// Keys, and requests for them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Trace {
+    /// The texts of keys, and commands in RESP.
+    bytes: Vec<u8>,
+    /// Those that are loaded come first.
+    keys: Vec<Key>,
+    steps: Vec<Step>,
+    /// The names of the commands that are no [`Operation`] of their own.
+    names: Vec<String>,
+    /// How many requests or keys were left out, by their command or type.
+    left_out: BTreeMap<String, u64>,
+    value_bytes_max: usize,
+    is_cut: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Key {
+    text: Range<usize>,
+    value_len: Option<u32>,
+    /// Whether the recorded server had a string there that is no counter, so that `--load` writes one.
+    is_loaded: bool,
+}
+
+/// One request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Step {
+    /// `None` where the mix decides.
+    pub(super) operation: Option<Operation>,
+    pub(super) key: u32,
+    pub(super) value_len: Option<u32>,
+    command: Range<usize>,
+}
+
+impl Trace {
+    /// Reads files, one after the other. Their content tells their formats.
+    ///
+    /// # Errors
+    ///
+    /// A sentence, when one cannot be read or they hold nothing to replay.
+    pub fn read(paths: &[PathBuf]) -> Result<Self, String> {
+        let mut builder = Builder::default();
+        for path in paths {
+            let read = std::fs::File::open(path).and_then(|it| files::read(it, &mut builder));
+            read.map_err(|error| format!("--replay {}: {error}", path.display()))?;
+        }
+        builder.finish().map_err(|why| format!("--replay: {why}"))
+    }
+
+    /// The number of keys that `--load` writes.
+    #[must_use]
+    pub fn loaded_count(&self) -> u64 {
+        self.keys.partition_point(|it| it.is_loaded) as u64
+    }
+
+    /// The shares of the operations; `None` if the files do not name them.
+    #[must_use]
+    pub fn mix(&self) -> Option<Mix> {
+        let mut counts = BTreeMap::new();
+        for step in &self.steps {
+            *counts.entry(step.operation?).or_insert(0.0) += 1.0;
+        }
+        Mix::new(&counts.into_iter().collect::<Vec<_>>()).ok()
+    }
+
+    /// The commands that [`Operation::Command`] counts.
+    #[must_use]
+    pub fn commands(&self) -> Vec<CommandTemplate> {
+        let command = |name| CommandTemplate::parse(&format!("{name}={name}"));
+        self.names.iter().map(|it| command(it).expect("a name has only letters")).collect()
+    }
+
+    /// Its size, and what was left out, in words.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let mut text = format!("replay of {} keys", self.keys.len());
+        if self.has_steps() {
+            text += &format!(" in {} requests", self.steps.len());
+        }
+        if self.is_cut {
+            text += ", the beginning of the files";
+        }
+        let left_out = self.left_out.iter().map(|(name, count)| format!("{count} {name}"));
+        let left_out = left_out.collect::<Vec<_>>().join(", ");
+        if left_out.is_empty() { text } else { format!("{text}; left out: {left_out}") }
+    }
+
+    pub(super) fn has_steps(&self) -> bool {
+        !self.steps.is_empty()
+    }
+
+    /// The step with which a run begins. Short runs are spread over all steps by the golden ratio.
+    pub(super) fn start_of(&self, run_number: u32) -> u64 {
+        ((f64::from(run_number) * 0.618).fract() * self.steps.len() as f64) as u64
+    }
+
+    /// The step that `count` others precede, with its place.
+    #[inline]
+    pub(super) fn step(&self, count: u64) -> (u32, &Step) {
+        // There are fewer than 2^32.
+        let index = (count % self.steps.len() as u64) as u32;
+        (index, &self.steps[index as usize])
+    }
+
+    #[inline]
+    pub(super) fn command(&self, step: u32) -> &[u8] {
+        &self.bytes[self.steps[step as usize].command.clone()]
+    }
+
+    #[inline]
+    pub(super) fn key(&self, index: u64) -> &[u8] {
+        &self.bytes[self.keys[index as usize].text.clone()]
+    }
+
+    #[inline]
+    pub(super) fn value_len(&self, key: u64) -> Option<u32> {
+        self.keys[key as usize].value_len
+    }
+
+    pub(super) const fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    /// Bytes of the keys that are loaded and their values, with `usual` bytes where the files tell no size.
+    pub(super) fn payload_bytes(&self, usual: f64) -> f64 {
+        let loaded = self.keys.iter().filter(|it| it.is_loaded);
+        loaded.map(|it| it.text.len() as f64 + it.value_len.map_or(usual, f64::from)).sum()
+    }
+}
+
+/// A trace while its files are read.
+#[derive(Default)]
+struct Builder {
+    trace: Trace,
+    numbers: HashMap<Vec<u8>, u32>,
+}
+
+impl Builder {
+    /// Whether more may be added.
+    fn has_room(&mut self) -> bool {
+        let Trace { bytes, steps, keys, .. } = &self.trace;
+        self.trace.is_cut =
+            bytes.len() >= BYTES_MAX || steps.len().max(keys.len()) >= STEP_COUNT_MAX;
+        !self.trace.is_cut
+    }
+
+    fn leave_out(&mut self, what: &str) {
+        let is_listed = self.trace.left_out.len() < COMMAND_COUNT_MAX;
+        *self
+            .trace
+            .left_out
+            .entry(if is_listed { what } else { "others" }.to_owned())
+            .or_default() += 1;
+    }
+
+    /// The number of a key. Its first use decides whether it is loaded, and the first size is its size.
+    fn key(&mut self, text: &[u8], value_len: Option<u32>, is_loaded: bool) -> u32 {
+        let Trace { bytes, keys, value_bytes_max, .. } = &mut self.trace;
+        *value_bytes_max = (*value_bytes_max).max(value_len.unwrap_or(0) as usize);
+        let number = self.numbers.get(text).copied().unwrap_or_else(|| {
+            bytes.extend_from_slice(text);
+            keys.push(Key { text: bytes.len() - text.len()..bytes.len(), value_len, is_loaded });
+            let number = u32::try_from(keys.len() - 1).expect("their number is bounded");
+            self.numbers.insert(text.to_vec(), number);
+            number
+        });
+        let key = &mut keys[number as usize];
+        key.value_len = key.value_len.or(value_len);
+        number
+    }
+
+    /// Adds a request that the generator encodes.
+    fn request(&mut self, operation: Option<Operation>, key: &[u8], value_len: Option<u32>) {
+        let key = self.key(key, value_len, true);
+        self.trace.keys[key as usize].is_loaded &= operation != Some(Operation::Increment);
+        self.trace.steps.push(Step { operation, key, value_len, command: 0..0 });
+    }
+
+    /// Adds a request that is sent as it is.
+    fn command(&mut self, words: &[&[u8]]) {
+        let name =
+            String::from_utf8_lossy(words.first().copied().unwrap_or_default()).to_lowercase();
+        let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+        if !(1..=32).contains(&name.len()) || !name.chars().all(is_name) {
+            return self.leave_out("unreadable");
+        }
+        let operation = self.operation(&name, words.len());
+        let Some(operation) = operation else { return self.leave_out(&name) };
+        let value_len =
+            matches!(operation, Operation::Set | Operation::Append).then(|| len_of(words[2]));
+        let is_script = name.starts_with("eval") || name.starts_with("fcall");
+        let text = words.get(if is_script { 3 } else { 1 }).copied().unwrap_or_default();
+        let reads_string =
+            ["get", "mget", "getex", "getdel", "getrange", "strlen"].contains(&&*name);
+        let key = self.key(text, value_len, reads_string);
+        if name == "mget" {
+            words.iter().skip(2).for_each(|it| _ = self.key(it, None, true));
+        }
+        self.trace.keys[key as usize].is_loaded &=
+            !name.starts_with("incr") && !name.starts_with("decr");
+        let start = self.trace.bytes.len();
+        encode_command(&mut self.trace.bytes, words);
+        let command = start..self.trace.bytes.len();
+        self.trace.steps.push(Step { operation: Some(operation), key, value_len, command });
+    }
+
+    /// `None` for a command that is left out.
+    fn operation(&mut self, name: &str, word_count: usize) -> Option<Operation> {
+        let names = &mut self.trace.names;
+        Some(match (name, word_count) {
+            ("get", 2) => Operation::Get,
+            ("set", 3..) => Operation::Set,
+            ("del", 2..) => Operation::Delete,
+            ("exists", 2..) => Operation::Exists,
+            ("incr", 2) => Operation::Increment,
+            ("append", 3) => Operation::Append,
+            _ if LEFT_OUT.split(' ').any(|it| it == name) => return None,
+            _ => {
+                if !names.iter().any(|it| it == name) && names.len() < COMMAND_COUNT_MAX {
+                    names.push(name.to_owned());
+                }
+                Operation::Command(u8::try_from(names.iter().position(|it| it == name)?).ok()?)
+            }
+        })
+    }
+
+    fn finish(self) -> Result<Trace, String> {
+        let mut trace = self.trace;
+        if trace.keys.is_empty() {
+            return Err(format!("there is nothing to send ({})", trace.describe()));
+        }
+        let named_count = trace.steps.iter().filter(|it| it.operation.is_some()).count();
+        if named_count > 0 && named_count < trace.steps.len() {
+            return Err("some requests name their operation, and others do not".to_owned());
+        }
+        let mut order: Vec<usize> = (0..trace.keys.len()).collect();
+        order.sort_by_key(|it| !trace.keys[*it].is_loaded);
+        let mut places = vec![0; order.len()];
+        order.iter().zip(0..).for_each(|(before, place)| places[*before] = place);
+        trace.steps.iter_mut().for_each(|it| it.key = places[it.key as usize]);
+        trace.keys = order.iter().map(|it| trace.keys[*it].clone()).collect();
+        Ok(trace)
+    }
+}
+
+fn len_of(value: &[u8]) -> u32 {
+    u32::try_from(value.len()).unwrap_or(u32::MAX).min(VALUE_BYTES_MAX)
+}

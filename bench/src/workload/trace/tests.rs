@@ -1,0 +1,139 @@
+use std::io::Write as _;
+
+use gridkv_core::rdb::Writer;
+
+use crate::options::parse_measure;
+use crate::workload::{Generator, Part, Workload};
+
+fn workload(file: &[u8], options: &str) -> Result<Workload, String> {
+    let mut place = tempfile::NamedTempFile::new().unwrap();
+    place.write_all(file).unwrap();
+    parse_measure("in-core", &format!("--replay {} {options}", place.path().display()))
+        .workload
+        .workload()
+}
+
+/// The first requests: recorded ones by their words, others by operation, key and size.
+fn first(workload: &Workload, mut generator: Generator, count: u64) -> Vec<String> {
+    let words = |_| {
+        let request = generator.draw();
+        let recorded = request.recorded.escape_ascii().to_string();
+        let words: Vec<&str> = recorded.split("\\r\\n").skip(2).step_by(2).collect();
+        let (name, key) = (workload.name_of(request.operation), request.key.escape_ascii());
+        if words.is_empty() {
+            format!("{name} {key} {}", request.value.len())
+        } else {
+            words.join(" ")
+        }
+    };
+    (0..count).map(words).collect()
+}
+
+fn requests(workload: &Workload, count: u64) -> Vec<String> {
+    first(workload, workload.requests(Part { index: 0, count: 1, in_flight_max: 1 }), count)
+}
+
+fn loaded(workload: &Workload) -> Vec<String> {
+    first(workload, workload.loading(0..workload.key_count), workload.key_count)
+}
+
+const MONITOR: &str = r#"OK
+1766710000.000001 [0 127.0.0.1:1] "SELECT" "1"
+1766710000.000002 [0 [::1]:2] "set" "a" "x\x00\"\n"
+1766710000.000003 [0 127.0.0.1:1] "GET" "count"
+1766710000.000004 [0 127.0.0.1:1] "EVAL" "s" "1" "h"
+1766710000.000005 [0 lua] "hset" "h" "f" "v"
+1766710000.000006 [0 127.0.0.1:1] "INCR" "count"
+1766710000.000007 [0 127.0.0.1:1] "FLUSHALL"
+1766710000.000008 [0 127.0.0.1:1] "MGET" "b" "c"
+1766710000.000009 [0 127.0.0.1:1] "GET" "cu"#;
+
+#[test]
+fn monitor_is_replayed_in_order_and_again() {
+    let workload = workload(MONITOR.as_bytes(), "").unwrap();
+    let set = r#"set a x\x00\"\n"#;
+    assert_eq!(
+        requests(&workload, 6),
+        [set, "GET count", "EVAL s 1 h", "INCR count", "MGET b c", set]
+    );
+    assert_eq!(loaded(&workload), ["set b 64", "set c 64"], "only strings that were there");
+    assert!(workload.origin.unwrap().ends_with("left out: 1 flushall, 1 select"));
+}
+
+#[test]
+fn threads_share_the_requests() {
+    let workload = workload(b"a\nb\nc\nd\n", "--reads 1").unwrap();
+    let second = workload.requests(Part { index: 1, count: 2, in_flight_max: 1 });
+    assert_eq!(first(&workload, second, 3), ["get b 0", "get d 0", "get b 0"]);
+}
+
+#[test]
+fn later_run_begins_elsewhere() {
+    let workload = Workload { run_number: 1, ..workload(b"a\nb\nc\nd\n", "--reads 1").unwrap() };
+    assert_eq!(requests(&workload, 1), ["get c 0"]);
+}
+
+#[test]
+fn header_names_operations_and_sizes() {
+    let workload =
+        workload(b"time,Op,key,size\n1,get,\"a,b\",7\n2,cas,c,1\n3,SET,c,900\n", "").unwrap();
+    assert_eq!(requests(&workload, 2), ["get a,b 0", "set c 900"]);
+    assert_eq!(loaded(&workload), ["set a,b 7", "set c 900"]);
+}
+
+#[test]
+fn dump_gives_keys_and_its_log_requests() {
+    let (mut writer, mut file) = (Writer::default(), Vec::new());
+    writer.begin(&mut file);
+    writer.entry(&mut file, b"k", b"12345", None);
+    writer.end(&mut file);
+    assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
+    file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");
+    let workload = workload(&file, "").unwrap();
+    assert_eq!(
+        (requests(&workload, 1), loaded(&workload)),
+        (vec!["DEL k".to_owned()], vec!["set k 5".to_owned()])
+    );
+}
+
+#[test]
+fn unusable_file_is_refused_with_its_line() {
+    for (file, options, expected) in [
+        ("", "", "there is nothing to send"),
+        ("1.0 [0 a:1] \"AUTH\" \"x\"\n", "", "left out: 1 auth"),
+        (
+            "1.0 [0 a:1] \"GET\" \"a\"\n1.1 [0 a:1] \"GET\n",
+            "",
+            "line 2: this is no line of MONITOR",
+        ),
+        ("key,size\na,1e99\n", "", "line 2: the size is no number"),
+        ("op,key\nget\n", "", "line 2: a column is missing"),
+        ("*x\r\n", "", "no command where one begins"),
+        ("a\n", "--mix scan=1", "has no scans or insertions"),
+        ("op,key\nget,a\n", "--reads 1", "the files name the operations"),
+    ] {
+        let refusal = workload(file.as_bytes(), options).unwrap_err();
+        assert!(refusal.contains(expected), "{file}: {refusal}");
+    }
+}
+
+#[test]
+fn damaged_files_never_panic() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let logs: [&[u8]; 3] = [
+        MONITOR.as_bytes(),
+        b"op,key,size\nset,a,5\nincr,b,\n",
+        b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n",
+    ];
+    for round in 0..300 {
+        let mut file = logs[round % logs.len()].to_vec();
+        let (at, from) = (rng.usize(..file.len()), rng.usize(..file.len()));
+        file[at] = file[from];
+        if let Ok(workload) = workload(&file, "--distinct") {
+            assert_eq!(
+                requests(&workload, 10).len() + loaded(&workload).len(),
+                10 + workload.key_count as usize
+            );
+        }
+    }
+}
