@@ -65,7 +65,15 @@ impl Latencies {
     /// Adds one.
     #[inline]
     pub fn record(&mut self, latency: Duration) {
-        self.nanoseconds.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
+        self.record_n(latency, 1);
+    }
+
+    #[inline]
+    fn record_n(&mut self, latency: Duration, count: u32) {
+        self.nanoseconds.saturating_record_n(
+            u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
+            count.into(),
+        );
     }
 
     /// Adds the latencies of another thread.
@@ -294,18 +302,18 @@ impl Recorder {
         self.replies.unwrap_or(all)
     }
 
-    /// Adds the end of a request, without its latency: alone, for one that began before the window.
+    /// Adds the ends of `count` requests, without their latencies: alone, for those that began before the window.
     #[inline]
-    pub fn record_end(&mut self, sample: Sample, answer: Answer) {
+    pub fn record_ends(&mut self, sample: Sample, answer: Answer, count: u32) {
         if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
             }
-            replies.completed += u64::from(!answer.is_error());
-            replies.refused += u64::from(answer == Answer::Refused);
+            replies.completed += u64::from(if answer.is_error() { 0 } else { count });
+            replies.refused += u64::from(if answer == Answer::Refused { count } else { 0 });
         }
         if let Some(feed) = &mut self.feed {
-            feed.record(sample.ended_at, sample.response, answer);
+            feed.record_n(sample.ended_at, sample.response, answer, count);
         }
     }
 
@@ -313,26 +321,44 @@ impl Recorder {
     /// them as well.
     #[inline]
     pub fn record(&mut self, operation: Operation, latency: Duration, answer: Answer) {
-        self.latencies_of(operation).record(latency);
+        self.record_n(operation, latency, answer, 1);
+    }
+
+    #[inline]
+    fn record_n(&mut self, operation: Operation, latency: Duration, answer: Answer, count: u32) {
+        self.latencies_of(operation).record_n(latency, count);
+        let count = u64::from(count);
         match answer {
-            Answer::Done => self.completed += 1,
+            Answer::Done => self.completed += count,
             Answer::Missing => {
-                self.completed += 1;
-                self.missing += 1;
+                self.completed += count;
+                self.missing += count;
             }
-            Answer::Refused => self.errors.error_replies += 1,
-            Answer::Unanswered => self.errors.unanswered += 1,
+            Answer::Refused => self.errors.error_replies += count,
+            Answer::Unanswered => self.errors.unanswered += count,
         }
     }
 
     /// Like [`Self::record`], with all times of the request.
     #[inline]
     pub fn record_sample(&mut self, operation: Operation, sample: Sample, answer: Answer) {
-        self.record(operation, sample.response, answer);
+        self.record_samples(operation, sample, answer, 1);
+    }
+
+    /// Like [`Self::record_sample`], for `count` requests with the same times, such as those of a pipeline.
+    #[inline]
+    pub fn record_samples(
+        &mut self,
+        operation: Operation,
+        sample: Sample,
+        answer: Answer,
+        count: u32,
+    ) {
+        self.record_n(operation, sample.response, answer, count);
         if let Some(service) = sample.service {
-            self.service.get_or_insert_default().record(service);
+            self.service.get_or_insert_default().record_n(service, count);
         }
-        self.record_end(sample, answer);
+        self.record_ends(sample, answer, count);
     }
 
     /// Adds a request with an error reply.

@@ -253,17 +253,39 @@ impl Feed {
     /// Adds a request that ended at `now`.
     #[inline]
     pub fn record(&mut self, now: Instant, latency: Duration, answer: Answer) {
-        self.record_group(now, latency, 1, u64::from(answer.is_error()));
+        self.record_n(now, latency, answer, 1);
+    }
+
+    /// Adds requests that ended at `now`, all after the same time.
+    #[inline]
+    pub fn record_n(&mut self, now: Instant, latency: Duration, answer: Answer, count: u32) {
+        self.add(
+            now,
+            (latency, count),
+            count.into(),
+            if answer.is_error() { count.into() } else { 0 },
+        );
     }
 
     /// Adds requests that ended at `now`, of which one was timed.
     #[inline]
     pub fn record_group(&mut self, now: Instant, latency: Duration, count: u64, errors: u64) {
+        self.add(now, (latency, 1), count, errors);
+    }
+
+    #[inline]
+    fn add(
+        &mut self,
+        now: Instant,
+        (latency, timed_count): (Duration, u32),
+        count: u64,
+        errors: u64,
+    ) {
         if now >= self.until {
             self.pass_on(now);
         }
         let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        self.bucket.nanoseconds.saturating_record(nanoseconds.max(1));
+        self.bucket.nanoseconds.saturating_record_n(nanoseconds.max(1), timed_count);
         self.bucket.completed += count - errors;
         self.bucket.errors += errors;
         self.is_empty = false;

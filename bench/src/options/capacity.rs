@@ -107,7 +107,7 @@ pub struct TuneOptions {
 /// Leaves out of the help what a search decides by itself.
 fn hidden(argument: clap::Arg) -> clap::Arg {
     let is_decided = ["rate", "requests", "load", "hgrm"].contains(&argument.get_id().as_str());
-    argument.hide(is_decided)
+    if is_decided { argument.hide(true) } else { argument }
 }
 
 fn budget(text: &str) -> Result<Duration, String> {

@@ -41,6 +41,7 @@ pub enum Code {
     Refused,
     Unsent,
     GeneratorLimit,
+    FlatCurve,
     RivalBusy,
     SharedCpus,
     MissingKeys,
@@ -67,6 +68,7 @@ impl Code {
             Self::Refused
             | Self::Unsent
             | Self::GeneratorLimit
+            | Self::FlatCurve
             | Self::RivalBusy
             | Self::SharedCpus
             | Self::MissingKeys

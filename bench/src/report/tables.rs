@@ -12,8 +12,13 @@ pub(super) fn table(
     header: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> Table {
-    let header = header.iter().map(|it| (*it).to_owned()).collect();
-    Table { caption: caption.to_owned(), header, rows: rows.into_iter().collect() }
+    let mut header: Vec<String> = header.iter().map(|it| (*it).to_owned()).collect();
+    let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
+    // A last column without any words needs no title.
+    if !rows.is_empty() && rows.iter().all(|it| it.last().is_some_and(String::is_empty)) {
+        rows.iter_mut().chain([&mut header]).for_each(|it| drop(it.pop()));
+    }
+    Table { caption: caption.to_owned(), header, rows }
 }
 
 /// How a figure is written.

@@ -339,6 +339,16 @@ fn capacity_begins_with_the_number() {
 }
 
 #[test]
+fn knee_on_a_flat_curve_has_a_warning() {
+    for (latency_us, expected) in [(2_200.0, &[Code::FlatCurve][..]), (50_000.0, &[])] {
+        let mut report = capacity_report();
+        let run = &mut report.rows[0].runs[0];
+        (run.offered_rate, run.bounded_us) = (Some(200_000.0), Some(latency_us));
+        assert_eq!(warnings(&report), expected);
+    }
+}
+
+#[test]
 fn legend_names_percentiles_beside_a_fixed_knob() {
     let knob = |name: &str, values: &[&str]| KnobReport {
         name: name.to_owned(),

@@ -27,7 +27,7 @@ const START_DOUBT: f64 = 0.25;
 const FRUITLESS_COUNT_MAX: usize = 2;
 
 /// The shares of the knee at which a curve is measured, beside the rates of the searches.
-const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.25];
+const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.5];
 
 /// A generator is at its limit if it works or waits for a CPU for more than this share of its time, and still sends late.
 const AWAKE_SHARE_MAX: f64 = 0.95;

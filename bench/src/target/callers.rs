@@ -215,7 +215,7 @@ impl Caller {
                 };
                 match answer {
                     _ if request.started_at < self.measure_at => {
-                        self.recorder.record_end(sample, answer.unwrap_or(Answer::Refused));
+                        self.recorder.record_ends(sample, answer.unwrap_or(Answer::Refused), 1);
                     }
                     Ok(answer) => self.recorder.record_sample(request.operation, sample, answer),
                     Err(error) => self.recorder.refuse(request.operation, sample, &error),

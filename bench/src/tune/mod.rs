@@ -176,9 +176,9 @@ impl<'a> Tuner<'a> {
         let mut changed = options.clone();
         changed.retain(|name, value| defaults[name] != *value);
         let name = Some(if changed.is_empty() {
-            "GridKV, defaults".to_owned()
+            "GridKV (defaults)".to_owned()
         } else {
-            format!("GridKV, {}", words::knobs(&changed))
+            format!("GridKV ({})", words::knobs(&changed))
         });
         let mut settings =
             vec![EngineSetting { name: "data".to_owned(), value: "{dir}/data".to_owned() }];

@@ -172,7 +172,7 @@ impl Generator {
     }
 
     /// The choices of the next request.
-    #[inline]
+    #[inline(always)]
     pub fn pick(&mut self) -> Pick {
         let mut operation = self.mix.draw(&mut self.rng);
         let mut key_index = self.draw_key(operation);
@@ -202,7 +202,7 @@ impl Generator {
     }
 
     /// The request that was picked, at any time and as often as needed.
-    #[inline]
+    #[inline(always)]
     pub fn request(&mut self, pick: Pick) -> Request<'_> {
         let Pick { operation, key_index, value_id, time_to_live, .. } = pick;
         let row_count = pick.row_count as usize;

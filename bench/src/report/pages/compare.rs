@@ -96,7 +96,7 @@ fn add_ratios(
             [or_absent(ratio, |it| times(it.estimate.mean)), reach, verdict(ratio).to_owned()];
         [figure.name().to_owned()].into_iter().chain(sides).chain(last).collect()
     };
-    let caption = "Geometric means; the intervals hold together with 95 %";
+    let caption = "Geometric means, with joint 95 % intervals";
     page.table(tables::table(
         caption,
         &["", a, b, "ratio", "interval", Table::WORDS],

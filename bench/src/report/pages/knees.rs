@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::lines::{axis, dashed, latency_axis, readable, solid};
-use crate::report::html::{Mark, Page, Plot, Scale, Table};
+use crate::report::html::{Mark, Note, Page, Plot, Scale, Table};
 use crate::report::units::{ABSENT, bracket, digits, interval, or_absent, time};
-use crate::report::{Figures, tables};
+use crate::report::{Code, Figures, tables};
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, Reason};
 use crate::statistics::{Estimate, Spread};
@@ -49,6 +49,9 @@ pub(super) fn sentence(row: &Row, bound: Bound) -> String {
 /// The plot of the curves, and the table of the knees.
 pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(usize) -> String) {
     let curves: Vec<_> = rows.iter().map(|it| curve(&it.runs)).collect();
+    page.notes
+        .extend(rows.iter().zip(&curves).filter_map(|(row, curve)| flatness(row, curve, bound)));
+    page.notes.sort_by_key(|it| it.kind);
     let percentile = format!("p{}", bound.percentile);
     let highest = curves.iter().flatten().map(|it| it.offered).fold(0.0, f64::max);
     let line = |(row, curve): (&Row, &Vec<CurvePoint>)| {
@@ -113,6 +116,21 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
             curve.iter().map(cells),
         ));
     }
+}
+
+/// A warning if the latency is near the bound at rates far from the knee, as when the stalls of a disk decide it.
+fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
+    let knee = row.means.rate?.mean;
+    let is_telling = |it: &&CurvePoint| match it.offered / knee {
+        ..0.6 => it.latency_us > bound.latency_us,
+        1.4.. => it.latency_us < bound.latency_us * 1.25,
+        _ => false,
+    };
+    let point = curve.iter().rfind(is_telling)?;
+    Some(Code::FlatCurve.note(format!(
+        "For {} the p{} is {} at {} requests a second, far from its knee: a slightly other bound may give quite another rate.",
+        row.name, bound.percentile, time(point.latency_us), digits(point.offered)
+    )))
 }
 
 /// What has ended the searches of a row, unless it is the latency.

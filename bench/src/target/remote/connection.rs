@@ -204,7 +204,7 @@ impl Connection {
     }
 
     /// Appends a request, to be sent by [`Connection::flush`].
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, sent: Sent, requests: &mut Generator) {
         let (request, out) = (requests.request(sent.pick), &mut self.output);
         let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);

@@ -39,7 +39,7 @@ use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::{Answer, Recorder, Sample};
 use crate::target::{Failure, thread_cpu_time};
-use crate::workload::{CommandTemplate, Generator};
+use crate::workload::{CommandTemplate, Generator, Operation};
 
 /// Time after the end for which an open loop still sends requests that were due before.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -102,6 +102,15 @@ pub(super) struct Outcome {
     pub(super) wall: Duration,
 }
 
+/// Requests that end at once and are alike, as in a pipeline. Recording them as one costs less.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Alike {
+    started_at: Instant,
+    sent_at: Instant,
+    operation: Operation,
+    answer: Answer,
+}
+
 pub(super) struct Driver<'a> {
     plan: Plan,
     /// By connection.
@@ -123,6 +132,8 @@ pub(super) struct Driver<'a> {
     finished_at: Instant,
     /// The last time when connections were checked that are late or have to be replaced.
     looked_at: Instant,
+    /// The latest requests that have ended, and their number, until they are recorded.
+    ended: Option<(Alike, u32)>,
     recorder: Recorder,
 }
 
@@ -135,6 +146,7 @@ impl<'a> Driver<'a> {
             unflushed: Vec::with_capacity(plan.connections.len()),
             in_flight: 0,
             measured: 0,
+            ended: None,
             polled: Duration::ZERO,
             progress_at: now,
             finished_at: now,
@@ -260,7 +272,9 @@ impl<'a> Driver<'a> {
                 self.lanes.ready(lane).pop_front();
                 let connection = &mut self.plan.connections[index];
                 connection.is_ready = false;
-                for (pick, _) in std::iter::from_fn(|| self.lanes.take(lane)).take(batch) {
+                for _ in 0..batch {
+                    let pick =
+                        self.lanes.take(lane).map_or_else(|| self.plan.requests.pick(), |it| it.0);
                     connection.push(Sent::new(pick, now, now), &mut self.plan.requests);
                 }
                 self.in_flight += batch;
@@ -285,6 +299,10 @@ impl<'a> Driver<'a> {
             End::At(_) => usize::MAX,
         };
         let pipeline = self.plan.pipeline;
+        // Its requests need no queue: they are drawn while they are sent.
+        if self.lanes.count() == 1 {
+            return pipeline.min(left);
+        }
         let queued_max = left.min(pipeline.saturating_mul(self.plan.connections.len()));
         while self.lanes.queued_in(lane) < pipeline && self.lanes.queued_count() < queued_max {
             self.lanes.draw(&mut self.plan.requests, now);
@@ -453,6 +471,7 @@ impl<'a> Driver<'a> {
             }
             self.on_answer(index, sent, answer, now);
         }
+        self.record_ended(now);
         self.progress_at = now;
         self.offer(index);
         self.flush_pushed()?;
@@ -485,20 +504,36 @@ impl<'a> Driver<'a> {
             }
             Stage::Whole | Stage::Read | Stage::Write => {}
         }
-        self.in_flight -= 1;
-        self.record(&sent, answer, now);
+        self.end(&sent, answer, now);
     }
 
     #[inline]
-    fn record(&mut self, sent: &Sent, answer: Answer, now: Instant) {
-        let service =
-            self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent.sent_at));
-        let response = now.saturating_duration_since(sent.started_at);
-        let sample = Sample { ended_at: now, response, service };
-        if sent.started_at < self.plan.measure_at {
-            return self.recorder.record_end(sample, answer);
+    fn end(&mut self, sent: &Sent, answer: Answer, now: Instant) {
+        let Sent { started_at, sent_at, .. } = *sent;
+        let alike = Alike { started_at, sent_at, operation: sent.pick.operation, answer };
+        self.in_flight -= 1;
+        match &mut self.ended {
+            Some((earlier, count)) if *earlier == alike => *count += 1,
+            _ => {
+                self.record_ended(now);
+                self.ended = Some((alike, 1));
+            }
         }
-        self.recorder.record_sample(sent.pick.operation, sample, answer);
+    }
+
+    /// Records the requests that [`Self::end`] has gathered at `now`.
+    fn record_ended(&mut self, now: Instant) {
+        let Some((Alike { started_at, sent_at, operation, answer }, count)) = self.ended.take()
+        else {
+            return;
+        };
+        let service = self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent_at));
+        let sample =
+            Sample { ended_at: now, response: now.saturating_duration_since(started_at), service };
+        if started_at < self.plan.measure_at {
+            return self.recorder.record_ends(sample, answer, count);
+        }
+        self.recorder.record_samples(operation, sample, answer, count);
         self.finished_at = now;
     }
 
@@ -524,9 +559,9 @@ impl<'a> Driver<'a> {
     fn give_up(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
         for sent in in_flight.iter().filter(|it| it.is_counted()) {
-            self.in_flight -= 1;
-            self.record(sent, Answer::Unanswered, now);
+            self.end(sent, Answer::Unanswered, now);
         }
+        self.record_ended(now);
     }
 
     /// Begins to use the new connection `index`.

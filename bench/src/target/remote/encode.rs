@@ -14,7 +14,10 @@ const WAIT_MILLIS: &[u8] = b"1000";
 pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CommandTemplate]) {
     match request.operation {
         _ if !request.recorded.is_empty() => out.extend_from_slice(request.recorded),
-        Operation::Get | Operation::ReadModifyWrite => encode_command(out, &[b"GET", request.key]),
+        Operation::Get | Operation::ReadModifyWrite => {
+            out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n");
+            encode_word(out, request.key);
+        }
         Operation::Set | Operation::Insert => {
             encode_set(out, request.key, request.value, request.time_to_live);
         }
@@ -44,10 +47,28 @@ pub(super) fn encode_set(
     value: &[u8],
     time_to_live: Option<Duration>,
 ) {
-    let Some(time) = time_to_live else { return encode_command(out, &[b"SET", key, value]) };
+    let Some(time) = time_to_live else {
+        out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n");
+        encode_word(out, key);
+        return encode_word(out, value);
+    };
     let mut millis = itoa::Buffer::new();
     let millis = millis.format(time.as_millis().max(1)).as_bytes();
     encode_command(out, &[b"SET", key, value, b"PX", millis]);
+}
+
+/// Appends one word of the most common commands. Most have a length of two digits, whose header is then written at once.
+#[inline]
+fn encode_word(out: &mut Vec<u8>, word: &[u8]) {
+    if let Ok(len @ 10..100) = u8::try_from(word.len()) {
+        out.extend_from_slice(&[b'$', b'0' + len / 10, b'0' + len % 10, b'\r', b'\n']);
+    } else {
+        out.push(b'$');
+        out.extend_from_slice(itoa::Buffer::new().format(word.len()).as_bytes());
+        out.extend_from_slice(b"\r\n");
+    }
+    out.extend_from_slice(word);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Appends a `WAIT` for this number of replicas.
@@ -77,6 +98,16 @@ mod tests {
         let words: Vec<&str> =
             text.split("\r\n").filter(|it| !it.starts_with(['*', '$'])).collect();
         words.join(" ").trim_end().to_owned()
+    }
+
+    #[test]
+    fn short_cut_writes_the_same_bytes() {
+        for word in (0..300).map(|len| vec![b'x'; len]) {
+            let (mut short, mut long) = (Vec::new(), Vec::new());
+            encode_set(&mut short, &word, &word, None);
+            encode_command(&mut long, &[b"SET", &word, &word]);
+            assert_eq!(short, long);
+        }
     }
 
     #[test]

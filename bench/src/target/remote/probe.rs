@@ -42,7 +42,7 @@ impl Probe {
         };
         for command in address.greeting.iter().map(Vec::as_slice).chain([question]) {
             let (kind, text) = probe.ask(command).map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData if error.to_string().contains("peer certificate") => {
+                _ if error.to_string().contains("peer certificate") => {
                     let hint = "add ?ca=FILE, or ?insecure=yes for one that is self-signed";
                     no_connection(io::Error::other(format!("{error}; {hint}")))
                 }
