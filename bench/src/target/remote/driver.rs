@@ -289,8 +289,8 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Draws requests until a lane has a batch, and returns its size. It is smaller at the end of a number of requests, and
-    /// while other lanes are behind.
+    /// Draws requests until a lane has a batch, and returns its size: 0 while other lanes are too far behind for that. Only
+    /// the last batches of a number of requests are smaller than the pipeline.
     fn draw_batch(&mut self, lane: usize, now: Instant) -> usize {
         let left = match self.plan.end {
             // A batch during warm-up may still become part of the measurement, so it is limited, too.
@@ -307,7 +307,8 @@ impl<'a> Driver<'a> {
         while self.lanes.queued_in(lane) < pipeline && self.lanes.queued_count() < queued_max {
             self.lanes.draw(&mut self.plan.requests, now);
         }
-        self.lanes.queued_in(lane).min(pipeline).min(left)
+        let found = self.lanes.queued_in(lane).min(pipeline).min(left);
+        if found == pipeline || left <= self.lanes.queued_count() { found } else { 0 }
     }
 
     fn send_due(&mut self, now: Instant) -> Result<(), Failure> {
