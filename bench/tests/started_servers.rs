@@ -32,7 +32,7 @@ fn server_is_started_loaded_and_stopped() {
     let run = bench(
         "plain",
         &["run", "--cmd", &command("plain", "")],
-        &format!("{SMALL} --load --json -"),
+        &format!("{SMALL} --load --json -").replace("--duration 50ms", "-n 50"),
     );
     run.succeeds();
     let report = run.json();

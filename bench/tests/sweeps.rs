@@ -54,7 +54,7 @@ fn capacity_of_a_slow_server_is_found() {
     // Five milliseconds for each request: 200 a second, however they come.
     let server = command("knee", "busy-us=5000");
     let line = format!(
-        "{SMALL} --bound p50=30ms --knee-precision 0.3 --arrivals fixed --no-load --json -"
+        "{SMALL} --bound p50=30ms --knee-start 100 --knee-precision 0.3 --arrivals fixed --no-load --json -"
     )
     .replace("--duration 100ms", "--duration 300ms");
     let run = bench("knee", &["capacity", "--cmd", &server], &format!("{line} --fail-if rate<1e9"));
@@ -158,7 +158,7 @@ fn saved_reports_are_compared_and_fail_a_build() {
 fn embedded_engine_is_tuned_within_its_loss() {
     let place = tempfile::tempdir().unwrap();
     let toml = place.path().join("tuned.toml");
-    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-precision 1 --engine segment=1MiB --json -";
+    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-start 500 --knee-precision 1 --engine segment=1MiB --json -";
     let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
     run.leaves_nothing();
     let report = run.json();
