@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::ErrorKind;
-use gridkv_bench::options::{Cli, one_line};
+use gridkv_bench::options::{Cli, usage_error_line};
 use gridkv_bench::{Stop, execute, report};
 
 #[global_allocator]
@@ -46,6 +46,6 @@ fn refuse(error: &clap::Error) -> ExitCode {
         let _ = error.print();
         return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(USAGE_STATUS));
     }
-    report::print_failure(&one_line(error));
+    report::print_failure(&usage_error_line(error));
     ExitCode::from(USAGE_STATUS)
 }

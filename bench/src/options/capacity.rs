@@ -29,7 +29,7 @@ pub struct CapacityOptions {
     /// What the next target is called, those of --cmd last. Default: what its server says.
     #[arg(long = "name", value_name = "NAME")]
     pub names: Vec<String>,
-    /// What is in time.
+    /// The bound on latencies; a search for a knee is refused without one.
     #[command(flatten)]
     pub search: SearchOptions,
     /// How often each target's knee is searched. The interval is that of these searches.
@@ -38,10 +38,10 @@ pub struct CapacityOptions {
     /// Do not write all keys first.
     #[arg(long, conflicts_with = "load")]
     pub no_load: bool,
-    /// How to start servers.
+    /// The CPUs and the directory of the servers of --cmd; targets that run already are not moved.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// How to load them.
+    /// The load of each run. Its rate is searched, so --rate and --requests are refused.
     #[command(flatten)]
     pub measure: MeasureOptions,
     /// Where the report goes.
@@ -68,10 +68,10 @@ pub enum Tuned {
     mut_args(hidden)
 )]
 pub struct TuneOptions {
-    /// What to tune.
+    /// The program or the library. Either is started here, on new directories: no running node is touched.
     #[arg(value_enum, default_value_t = Tuned::Server)]
     pub what: Tuned,
-    /// What is in time.
+    /// The bound on latencies; a search for a knee is refused without one.
     #[command(flatten)]
     pub search: SearchOptions,
     /// The requests a second that are needed, to hold the result against.
@@ -96,7 +96,7 @@ pub struct TuneOptions {
     /// How to start servers; --dir is on the disk that they will use.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// How to load them.
+    /// The load of each run. Its rate is searched, so --rate and --requests are refused.
     #[command(flatten)]
     pub measure: MeasureOptions,
     /// Where the report goes.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
 
-use super::{TargetName, WorkloadOptions, cpu_list, one_line, positive, share};
+use super::{TargetName, WorkloadOptions, cpu_list, positive, share, usage_error_line};
 use crate::pace::{Arrivals, Pace};
 
 /// How to load a target.
@@ -198,7 +198,9 @@ impl MeasureOptions {
             #[command(flatten)]
             measure: MeasureOptions,
         }
-        Alone::try_parse_from(arguments).map(|it| it.measure).map_err(|error| one_line(&error))
+        Alone::try_parse_from(arguments)
+            .map(|it| it.measure)
+            .map_err(|error| usage_error_line(&error))
     }
 
     fn calls_one_by_one(&self) -> bool {

@@ -94,7 +94,7 @@ impl Command {
         };
         let likeness = Likeness::sample(url).map_err(|failure| format!("--like: {failure}"))?;
         let matches =
-            Cli::command().try_get_matches_from(words).map_err(|error| one_line(&error))?;
+            Cli::command().try_get_matches_from(words).map_err(|error| usage_error_line(&error))?;
         let (_, matches) = matches.subcommand().expect("it was parsed before");
         let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
         let lacking = likeness
@@ -104,7 +104,7 @@ impl Command {
             .flat_map(|it| it.1);
         let words = words.iter().cloned().chain(lacking);
         let mut command = Cli::try_parse_from(words)
-            .map_err(|error| format!("--like: {}", one_line(&error)))?
+            .map_err(|error| format!("--like: {}", usage_error_line(&error)))?
             .command;
         let (measure, _) = command.options().expect("it had them before");
         measure.workload.likeness = Some(format!("like {like}: {}", likeness.describe()));
@@ -114,7 +114,7 @@ impl Command {
 
 /// What is wrong with a command line, without the usage.
 #[must_use]
-pub fn one_line(error: &clap::Error) -> String {
+pub fn usage_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let what = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
     without_password(&what.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -178,7 +178,7 @@ pub struct CompareOptions {
     /// Whether knees are compared; a bound says so, too.
     #[command(flatten)]
     pub knee: KneeOption,
-    /// What is in time.
+    /// The bound on latencies; a search for a knee is refused without one.
     #[command(flatten)]
     pub search: SearchOptions,
     /// How to load them.
@@ -190,7 +190,7 @@ pub struct CompareOptions {
 }
 
 impl CompareOptions {
-    /// Whether knees are compared.
+    /// Whether knees are compared in place of single runs: a bound alone asks for that, unlike in `sweep`.
     #[must_use]
     pub const fn has_knees(&self) -> bool {
         self.knee.knee.is_some() || self.search.p99.is_some() || self.search.bound.is_some()
