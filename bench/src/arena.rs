@@ -132,8 +132,10 @@ impl Arena {
     /// A sentence, when it cannot be started or reached. If it fails later, the figures are partial.
     pub fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<Figures, String> {
         let measured = interrupt::reason().map_or_else(|| self.try_measure(index, rate), Err);
+        // A signal also ends a call that waits, with an error of its own.
+        let measured = measured.map_err(|why| interrupt::reason().unwrap_or(why));
         let mut explain = |why: String| {
-            let obituary = self.servers.last_mut().and_then(|it| it.running.obituary());
+            let obituary = self.servers.last_mut().and_then(|it| it.running.await_obituary());
             let Some(obituary) = obituary else { return why };
             self.servers.pop();
             format!("{why}; {obituary}")
@@ -188,7 +190,7 @@ impl Arena {
     /// CPU time so far of each contender's server, if it was not started here and can be seen.
     fn cpu_seconds(&self) -> Vec<Option<f64>> {
         let seconds =
-            |index| Some(self.entry(index)?.process.as_ref()?.cpu_time()?.total().as_secs_f64());
+            |index| Some(self.entry(index)?.process.as_ref()?.cpu_time()?.total.as_secs_f64());
         (0..self.contenders.len()).map(seconds).collect()
     }
 

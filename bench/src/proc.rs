@@ -11,6 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 use serde::Serialize;
 
 /// The state of a listening socket in `/proc/net/tcp`.
@@ -19,26 +21,27 @@ const STATE_LISTEN: &str = "0A";
 /// CPU time of a process, summed over its threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuTime {
-    /// In its own code.
+    /// In its own code, in steps of a clock tick.
     pub user: Duration,
-    /// In the kernel.
+    /// In the kernel, in steps of a clock tick.
     pub system: Duration,
+    /// Both kinds, by the scheduler's clock.
+    pub total: Duration,
 }
 
 impl CpuTime {
     /// The difference to an earlier reading.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
-        Self {
-            user: self.user.saturating_sub(earlier.user),
-            system: self.system.saturating_sub(earlier.system),
-        }
+        self.with(earlier, Duration::saturating_sub)
     }
 
-    /// Both kinds.
-    #[must_use]
-    pub fn total(self) -> Duration {
-        self.user + self.system
+    fn with(self, other: Self, combine: fn(Duration, Duration) -> Duration) -> Self {
+        Self {
+            user: combine(self.user, other.user),
+            system: combine(self.system, other.system),
+            total: combine(self.total, other.total),
+        }
     }
 }
 
@@ -101,15 +104,17 @@ impl ServerProcess {
         &self.process_ids
     }
 
-    /// CPU time so far, in steps of a clock tick; `None` once a process has ended.
+    /// CPU time so far; `None` once a process has ended.
     #[must_use]
     pub fn cpu_time(&self) -> Option<CpuTime> {
         let ticks_per_second = rustix::param::clock_ticks_per_second();
         let mut sum = CpuTime::default();
         for id in &self.process_ids {
             let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-            let time = parse_cpu_time(&text, ticks_per_second)?;
-            sum = CpuTime { user: sum.user + time.user, system: sum.system + time.system };
+            let (user, system) = parse_cpu_time(&text, ticks_per_second)?;
+            let clock = clock_getcpuclockid(Pid::from_raw(id.cast_signed())).ok()?;
+            let total = clock.now().ok()?.into();
+            sum = sum.with(CpuTime { user, system, total }, Duration::saturating_add);
         }
         Some(sum)
     }
@@ -263,15 +268,15 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Fields 14 and 15 of `/proc/<pid>/stat`. The second field may hold anything, parentheses too.
-fn parse_cpu_time(text: &str, ticks_per_second: u64) -> Option<CpuTime> {
+/// User and system time: fields 14 and 15 of `/proc/<pid>/stat`. The second field may hold anything, parentheses too.
+fn parse_cpu_time(text: &str, ticks_per_second: u64) -> Option<(Duration, Duration)> {
     let (_, fields) = text.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);
     let mut next = || {
         let ticks: u64 = fields.next()?.parse().ok()?;
         Some(Duration::from_secs_f64(ticks as f64 / ticks_per_second as f64))
     };
-    Some(CpuTime { user: next()?, system: next()? })
+    Some((next()?, next()?))
 }
 
 /// The second field of `schedstat`, in nanoseconds.
@@ -328,10 +333,8 @@ mod tests {
     #[test]
     fn cpu_time_is_read_behind_any_process_name() {
         let text = "42 (a) b) S 1 42 42 0 -1 4194560 2500 0 0 0 150 50 0 0 20 0 5 0 100 1000 200";
-        let time =
-            CpuTime { user: Duration::from_millis(1500), system: Duration::from_millis(500) };
+        let time = (Duration::from_millis(1500), Duration::from_millis(500));
         assert_eq!(parse_cpu_time(text, 100), Some(time));
-        assert_eq!(time.total(), Duration::from_secs(2));
         assert_eq!(parse_cpu_time("42 (cut", 100), None);
         assert_eq!(parse_cpu_time("42 (cut) S 1", 100), None);
     }
@@ -357,6 +360,13 @@ mod tests {
         for text in ["", "a", "3-1", "1-", "0-99999999"] {
             assert_eq!(parse_cpu_list(text), None, "{text}");
         }
+    }
+
+    /// A short window would have none otherwise.
+    #[test]
+    fn cpu_time_is_finer_than_a_tick() {
+        let total = || ServerProcess::this().cpu_time().unwrap().total;
+        assert!((0..5).any(|_| total().subsec_nanos() % 1_000_000 != 0));
     }
 
     #[test]

@@ -365,10 +365,10 @@ impl Figures {
                     process_ids: server.process_ids.clone(),
                     includes_callers: server.includes_callers,
                     pinned_cpus: server.pinned_cpus.clone(),
-                    cpu_us_per_request: per(micros(server.cpu.total()), answered as f64),
+                    cpu_us_per_request: per(micros(server.cpu.total), answered as f64),
                     user_us_per_request: per(micros(server.cpu.user), answered as f64),
                     system_us_per_request: per(micros(server.cpu.system), answered as f64),
-                    cpus_busy: per(server.cpu.total().as_secs_f64(), seconds),
+                    cpus_busy: per(server.cpu.total.as_secs_f64(), seconds),
                     cpus_awaited: per(server.cpu_wait.as_secs_f64(), seconds),
                 }
             }),

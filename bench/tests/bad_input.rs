@@ -75,8 +75,7 @@ fn excess_errors_fail_the_run_with_figures() {
     // The reply to WAIT is not a number, so every write counts as refused.
     let server = command("errors", "");
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
-    // Long enough for some requests, however busy the machine is.
-    let line = format!("{SMALL} --reads 0.5 --json -").replace("50ms", "1s");
+    let line = format!("{SMALL} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
     let failed = bench("errors", &arguments, &line);
     failed.fails_with("of the requests failed, --errors-max is 1 %");
     let figures = &failed.json()["figures"];

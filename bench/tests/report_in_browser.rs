@@ -442,14 +442,14 @@ const RUN_PLOTS: [&str; 4] =
 
 #[test]
 fn page_of_a_run_loads() {
-    let html = page_of(&["run", "in-core", "--duration", "300ms"]);
+    let html = page_of(&["run", "in-core", "--duration", "3s"]);
     assert_page(&html, &RUN_PLOTS, &["The engine ran in this process", "One request in 64"]);
 }
 
 #[test]
 fn page_of_an_open_loop_shows_service_time() {
     let responder = Responder::start();
-    let html = page_of(&["run", &responder.address, "--rate", "2000", "--duration", "300ms"]);
+    let html = page_of(&["run", &responder.address, "--rate", "2000", "--duration", "3s"]);
     let words = ["service time, from the actual start", "sent late by", "Client and server"];
     assert_page(&html, &RUN_PLOTS, &words);
 }
@@ -458,7 +458,7 @@ fn page_of_an_open_loop_shows_service_time() {
 fn page_of_a_comparison_loads() {
     let responder = Responder::start();
     let html =
-        page_of(&["compare", "in-core", &responder.address, "--pairs", "5", "--duration", "200ms"]);
+        page_of(&["compare", "in-core", &responder.address, "--pairs", "5", "--duration", "1s"]);
     let plots = [
         "Latency by percentile, all runs of a side together",
         "Rate of each pair",
@@ -475,7 +475,7 @@ fn page_of_a_sweep_loads() {
         "sweep",
         &responder.address,
         "--duration",
-        "50ms",
+        "1s",
         "--rounds",
         "2",
         "--knob",

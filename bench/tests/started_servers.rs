@@ -129,7 +129,7 @@ fn server_that_never_listens_is_stopped() {
         format!("{SMALL} --server-start-timeout 300ms").replace("--server-start-timeout 5s", "");
     bench("deaf", &["run", "--cmd", &command("deaf", "deaf")], &line)
         .fails_with("was not ready within 0.3 s");
-    let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], &line);
+    let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], SMALL);
     mute.fails_with("no answer to a PING");
 }
 
@@ -191,7 +191,7 @@ fn stubborn_server_is_killed_with_its_children() {
 /// A server that makes itself a daemon is refused and ended.
 #[test]
 fn daemonizing_server_is_refused_and_ended() {
-    let script = format!("setsid {} &", command("daemon", ""));
+    let script = format!("setsid {} &", command("daemon", "deaf"));
     let directory = tempfile::tempdir().unwrap();
     let path: PathBuf = directory.path().join("server.sh");
     std::fs::write(&path, script.replace("{port}", "$1")).unwrap();

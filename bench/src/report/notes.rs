@@ -311,11 +311,8 @@ fn precision(run: &Figures) -> impl Iterator<Item = Finding> {
             None,
         )),
         Some(..CPU_SECONDS_MIN) => {
-            let ticks = rustix::param::clock_ticks_per_second();
-            let text = format!(
-                "CPU time is counted in ticks of 1/{ticks} s, and there was little of it: CPU time per request is coarse."
-            );
-            Some(finding(Code::CoarseCpuTime, &text, None))
+            let text = "There was little CPU time: its parts in the program and in the kernel, which are counted in ticks, are coarse.";
+            Some(finding(Code::CoarseCpuTime, text, None))
         }
         _ => None,
     };

@@ -79,7 +79,8 @@ pub(crate) fn measurement() -> Measurement {
         recorder.record(Operation::Set, Duration::from_micros(100), Answer::Refused);
     }
     recorder.errors.first_error_reply = Some("OOM".to_owned());
-    let cpu = CpuTime { user: Duration::from_micros(150), system: Duration::from_micros(50) };
+    let [user, system, total] = [150, 50, 200].map(Duration::from_micros);
+    let cpu = CpuTime { user, system, total };
     let window = Duration::from_secs(2);
     Measurement {
         operation_names: workload().operation_names(),

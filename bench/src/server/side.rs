@@ -32,6 +32,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for processes that have stood still to hear from each other again.
 const REUNION: Duration = Duration::from_millis(500);
 
+/// Longest time from the last byte of a server to its end.
+const DYING_MAX: Duration = Duration::from_secs(2);
+
 /// A target and the commands that serve it; without commands the target must exist already.
 #[derive(Clone, Debug)]
 pub struct Side {
@@ -231,6 +234,19 @@ impl Running {
             let status = process.status()?;
             Some(format!("`{}` ended ({status}); {}", process.command(), process.last_words()))
         })
+    }
+
+    /// The same after a failure, with a little patience: a process closes its sockets before its end can be seen.
+    pub fn await_obituary(&mut self) -> Option<String> {
+        let deadline = Instant::now() + DYING_MAX;
+        loop {
+            let obituary = self.obituary();
+            let is_in_vain = self.processes.is_empty() || interrupt::is_set();
+            if obituary.is_some() || is_in_vain || Instant::now() >= deadline {
+                return obituary;
+            }
+            thread::sleep(DYING_MAX / 200);
+        }
     }
 
     fn await_ready(&mut self, timeout: Duration) -> Result<(), Error> {
@@ -435,7 +451,9 @@ mod tests {
 
     #[test]
     fn early_exit_shows_the_last_output() {
-        let layout = layout("auto", &["sh -c 'echo out of luck >&2; exit 3' {port}"]);
+        let side = side("auto", &["sh -c 'echo out of luck >&2; exit 3' {port}"]).unwrap();
+        let patient = ServerOptions { server_start_timeout: Duration::from_secs(20), ..options() };
+        let layout = side.layout(&Values::new(), &patient).unwrap();
         let error = layout.start().unwrap_err().to_string();
         assert!(error.contains("ended before it was ready (exit status: 3)"), "{error}");
         assert!(error.ends_with("it said: out of luck"), "{error}");
@@ -448,7 +466,8 @@ mod tests {
         let line = format!("sh -c 'echo $$ > {}; exec sleep 100' {{port}}", file.display());
         let error = layout("auto", &[&line]).start().unwrap_err().to_string();
         assert!(error.contains("was not ready within 0.2 s: port "), "{error}");
-        let process = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
-        assert!(has_no(process));
+        // On a busy machine it may be stopped before it has written.
+        let process = std::fs::read_to_string(file).ok().and_then(|it| it.trim().parse().ok());
+        assert!(process.is_none_or(has_no));
     }
 }

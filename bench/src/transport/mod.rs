@@ -146,6 +146,7 @@ impl Pair {
         let reading = thread::spawn(move || reader.read_to_end());
         let message = vec![7; size];
         let (began_at, cpu) = (Instant::now(), cpu_time());
+        writer.write(&message)?;
         while began_at.elapsed() < duration {
             writer.write(&message)?;
         }
@@ -173,7 +174,7 @@ impl Pair {
         });
         let mut message = vec![7; size];
         let began_at = Instant::now();
-        while began_at.elapsed() < duration {
+        while figures.latencies.is_empty() || began_at.elapsed() < duration {
             let asked_at = Instant::now();
             asking.write(&message)?;
             asking.read(&mut message)?;

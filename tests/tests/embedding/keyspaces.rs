@@ -81,6 +81,7 @@ fn drop_on_one_node_holds_on_another() {
     let addresses = [(); 2].map(|()| gridkv_net::free_address([127, 0, 0, 1].into()).unwrap());
     let engines = [0, 1].map(|at| {
         let builder = Engine::builder().storage("memory").data(places[at].path());
+        let builder = builder.set("request_timeout", "15s").unwrap();
         builder.cluster(addresses[at]).join(addresses[..at].to_vec()).open().unwrap()
     });
     let [one, other] = engines.each_ref().map(Engine::handle);

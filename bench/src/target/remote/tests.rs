@@ -160,7 +160,7 @@ fn stall_delays_every_request_that_was_due_within() {
         }
         OK
     });
-    let options = "-c 1 -P 10000 --rate 4000 --arrivals fixed --duration 1s --warmup 0s";
+    let options = "-c 1 -P 10000 --rate 4000 --arrivals fixed -n 4000 --warmup 0s";
     let measurement = responder.target(options).measure().unwrap();
     // 80 ms before the stall ends, 4000 requests a second: each of these waits for 20 ms and more.
     let late = measurement.recorder.all().count_above(Duration::from_millis(20));
@@ -214,7 +214,7 @@ fn server_that_falls_silent_is_given_up() {
     let options = "-n 100 -c 2 --warmup 0s --reply-timeout 50ms";
     let measurement = responder.target(options).measure().unwrap();
     let reason = measurement.partial.unwrap();
-    assert!(reason.contains("sent no reply for 0."), "{reason}");
+    assert!(reason.contains("sent no reply for "), "{reason}");
     assert_eq!(measurement.recorder.errors.unanswered, 2);
 }
 

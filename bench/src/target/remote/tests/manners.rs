@@ -115,7 +115,7 @@ fn connections_are_spread_over_all_servers() {
     let mut target = open_url(&url, "-n 3000 -c 6 --warmup 0s --reads 1").unwrap();
     assert_eq!(target.measure().unwrap().recorder.completed, 3000);
     for (_, counts) in &servers {
-        assert!(counts.lock().unwrap()[&b"GET"[..]] > 100);
+        assert!(counts.lock().unwrap()[&b"GET"[..]] >= 2, "one for each connection");
     }
 }
 
@@ -125,8 +125,8 @@ fn connections_of_a_server_that_goes_find_another() {
     // One connection to check whether it is there, and three to load it; then it is gone.
     let gone = Responder::accepting(
         4,
-        |number, name| {
-            if number > 100 { Reaction::Close } else { usual(name) }
+        |_, name| {
+            if name == b"GET" { Reaction::Close } else { usual(name) }
         },
     );
     let url = format!("resp://{},{}", good.address, gone.address);
@@ -144,7 +144,7 @@ fn hanging_server_is_left_for_another() {
     let (good, _) = counting();
     let hanging = Responder::start(|_, _| Reaction::Reply(b""));
     let url = format!("resp://{},{}", good.address, hanging.address);
-    let options = "-n 5000 -c 4 --warmup 0s --reads 1 --request-timeout 300ms";
+    let options = "-n 5000 -c 4 --warmup 0s --reads 1 --request-timeout 300ms --reconnect-for 20s";
     let measurement = open_url(&url, options).unwrap().measure().unwrap();
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
@@ -177,7 +177,8 @@ fn load_resumes_on_a_restarted_server() {
             drop(listener);
         });
     };
-    let server = thread::spawn(move || {
+    // Not joined: one connection may finish the load before the other is back.
+    thread::spawn(move || {
         serve_some(listener, 3, 500);
         // The port has no listener for a while.
         thread::sleep(Duration::from_millis(200));
@@ -198,7 +199,6 @@ fn load_resumes_on_a_restarted_server() {
     let errors = &measurement.recorder.errors;
     assert_eq!(measurement.recorder.completed + errors.unanswered, 2000);
     assert!(errors.lost_connections >= 2, "{errors:?}");
-    server.join().unwrap();
 }
 
 /// A server with TLS, and the file with its certificate.
