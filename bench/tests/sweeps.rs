@@ -57,7 +57,8 @@ fn capacity_of_a_slow_server_is_found() {
         "{SMALL} --bound p50=30ms --knee-start 100 --knee-precision 0.3 --arrivals fixed --no-load --json -"
     )
     .replace("--duration 100ms", "--duration 300ms");
-    let run = bench("knee", &["capacity", "--cmd", &server], &format!("{line} --fail-if rate<1e300"));
+    let run =
+        bench("knee", &["capacity", "--cmd", &server], &format!("{line} --fail-if rate<1e300"));
     run.leaves_nothing();
     let row = &run.json()["rows"][0];
     assert_eq!(row["searches"].as_array().unwrap().len(), 2);

@@ -217,6 +217,11 @@ impl<'a> Driver<'a> {
             self.wait(&mut events, sleep)?;
             idle_since = (sleep.is_zero() && events.is_empty() && self.in_flight == in_flight)
                 .then_some(now);
+            if idle_since.is_some() && self.in_flight > 0 {
+                // The kernel may finish a server's durable write in a thread of this CPU, which would wait for the
+                // end of this one's time slice.
+                std::thread::yield_now();
+            }
             for event in events.drain(..) {
                 self.on_event(event)?;
             }
