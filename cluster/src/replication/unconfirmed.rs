@@ -5,7 +5,7 @@
 //! peer is then fed from there on. The oldest of too many copies counts as missed, too. A false
 //! alarm does no harm: a peer ignores copies that it has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::NodeId;
 use crate::time::Instant;
@@ -16,15 +16,17 @@ pub(super) const COUNT_MAX: usize = 8 << 10;
 
 #[derive(Clone, Copy, Debug)]
 struct Copy {
+    /// The request that the peer will answer.
+    request: RequestId,
     /// Place of the write in the sync log.
     sequence: u64,
     until: Instant,
 }
 
-/// The unconfirmed copies of each peer, by the request that it will answer.
+/// The unconfirmed copies of each peer, in the order of their requests. Mostly they also come and go in that order.
 #[derive(Debug, Default)]
 pub(super) struct Unconfirmed {
-    peers: BTreeMap<NodeId, BTreeMap<RequestId, Copy>>,
+    peers: BTreeMap<NodeId, VecDeque<Copy>>,
 }
 
 impl Unconfirmed {
@@ -38,47 +40,57 @@ impl Unconfirmed {
         until: Instant,
     ) -> Option<u64> {
         let copies = self.peers.entry(peer).or_default();
-        let before = copies.insert(request, Copy { sequence, until });
-        assert!(before.is_none(), "a write is settled once");
+        let place = match copies.back() {
+            Some(last) if last.request >= request => place_of(copies, request),
+            _ => Err(copies.len()),
+        };
+        copies
+            .insert(place.expect_err("a write is settled once"), Copy { request, sequence, until });
         if copies.len() <= COUNT_MAX {
             return None;
         }
-        let oldest = copies.pop_first().map(|(_, oldest)| oldest.sequence);
+        let oldest = copies.pop_front().map(|oldest| oldest.sequence);
         assert_eq!(copies.len(), COUNT_MAX);
         oldest
     }
 
     /// Takes a peer's answer. Returns the write that waits for it.
     pub(super) fn take(&mut self, peer: NodeId, request: RequestId) -> Option<u64> {
-        Some(self.peers.get_mut(&peer)?.remove(&request)?.sequence)
+        let copies = self.peers.get_mut(&peer)?;
+        let is_first = copies.front()?.request == request;
+        let place = if is_first { 0 } else { place_of(copies, request).ok()? };
+        Some(copies.remove(place)?.sequence)
     }
 
     /// Forgets the copies of a lost peer. Returns the first write that it may lack.
     pub(super) fn on_lost(&mut self, peer: NodeId) -> Option<u64> {
         let copies = self.peers.remove(&peer)?;
-        copies.values().map(|copy| copy.sequence).min()
+        copies.iter().map(|copy| copy.sequence).min()
     }
 
     /// Removes one copy whose deadline has passed. Requests are numbered as they begin, so the
     /// first ones have the earliest deadlines, or nearly.
     pub(super) fn pop_late(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         self.peers.iter_mut().find_map(|(peer, copies)| {
-            let first = copies.first_entry().filter(|first| first.get().until <= now)?;
-            Some((*peer, first.remove().sequence))
+            copies.front().filter(|first| first.until <= now)?;
+            Some((*peer, copies.pop_front()?.sequence))
         })
     }
 
     /// The earliest deadline.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let firsts = self.peers.values().filter_map(|copies| copies.first_key_value());
-        firsts.map(|(_, copy)| copy.until).min()
+        self.peers.values().filter_map(VecDeque::front).map(|copy| copy.until).min()
     }
 
     /// Number of unconfirmed copies.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
-        self.peers.values().map(BTreeMap::len).sum()
+        self.peers.values().map(VecDeque::len).sum()
     }
+}
+
+fn place_of(copies: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
+    copies.binary_search_by_key(&request, |copy| copy.request)
 }
 
 #[cfg(test)]
@@ -109,6 +121,17 @@ mod tests {
         assert_eq!(unconfirmed.on_lost(PEER), Some(13));
         assert_eq!(unconfirmed.take(PEER, 3), None, "it was given up");
         assert_eq!(unconfirmed.due_at(), None);
+    }
+
+    #[test]
+    fn copies_come_and_go_in_any_order() {
+        let mut unconfirmed = Unconfirmed::default();
+        for request in [5, 2, 9, 7] {
+            assert_eq!(unconfirmed.expect(PEER, request, 10 + request, at(request)), None);
+        }
+        assert_eq!(unconfirmed.due_at(), Some(at(2)));
+        let taken = [7, 3, 2, 9, 5].map(|request| unconfirmed.take(PEER, request));
+        assert_eq!(taken, [Some(17), None, Some(12), Some(19), Some(15)]);
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub struct Placement {
     /// ends with the last token.
     ends: Vec<Token>,
     sets: Vec<ReplicaSet>,
+    /// The number of each slot's run: a write asks for its replicas many times.
+    runs: Vec<u16>,
 }
 
 impl Placement {
@@ -27,7 +29,7 @@ impl Placement {
     pub fn new(topology: &Topology) -> Self {
         let layout = topology.layout();
         let (mut ends, mut sets): (Vec<Token>, Vec<ReplicaSet>) = (Vec::new(), Vec::new());
-        let mut first = 0;
+        let (mut first, mut runs) = (0, Vec::with_capacity(SLOT_COUNT.into()));
         for run in &topology.slots {
             while first <= run.last {
                 let (end, wanted) = layout.run(Slot::new(first).expect("the slot is valid"));
@@ -40,11 +42,12 @@ impl Placement {
                     sets.push(set);
                     ends.push(last.last());
                 }
+                runs.resize(first.into(), u16::try_from(sets.len() - 1).expect("a run has a slot"));
             }
         }
         assert_eq!(ends.last(), Some(&Token::MAX));
         let token_key = TokenKey::new(topology.token_secret);
-        Self { epoch: topology.epoch(), token_key, ends, sets }
+        Self { epoch: topology.epoch(), token_key, ends, sets, runs }
     }
 
     /// The key from which tokens are computed.
@@ -80,8 +83,9 @@ impl Placement {
         &self.sets[self.run_of(token)]
     }
 
+    #[inline]
     fn run_of(&self, token: Token) -> usize {
-        self.ends.partition_point(|end| *end < token)
+        self.runs[usize::from(token.slot().number())].into()
     }
 
     /// The last token, from `token` on, with the same replicas in the same order.

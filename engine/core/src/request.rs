@@ -30,7 +30,9 @@ pub(crate) struct Request {
     command: &'static Command,
     protocol: Protocol,
     pub(crate) token: Token,
-    arguments: Vec<Vec<u8>>,
+    /// Its arguments, one after the other, and the end of each.
+    bytes: Vec<u8>,
+    ends: SmallVec<[usize; 3]>,
     /// Counts its memory while it waits.
     weight: Weight,
 }
@@ -43,10 +45,26 @@ impl Request {
         arguments: &[&[u8]],
     ) -> Self {
         let RequestHeader { command, protocol, token, .. } = header;
-        let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_vec()).collect();
-        let own_bytes = |argument: &Vec<u8>| size_of::<Vec<u8>>() + argument.capacity();
-        let bytes = size_of::<Self>() + arguments.iter().map(own_bytes).sum::<usize>();
-        Self { reply_to, command, protocol, token, arguments, weight: waiting.weigh(bytes) }
+        let bytes = arguments.concat();
+        let mut end = 0;
+        let ends: SmallVec<_> = arguments
+            .iter()
+            .map(|it| {
+                end += it.len();
+                end
+            })
+            .collect();
+        let weight = waiting.weigh(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
+        Self { reply_to, command, protocol, token, bytes, ends, weight }
+    }
+
+    fn argument(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.bytes[start..self.ends[index]]
+    }
+
+    fn arguments(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ends.len()).map(|index| self.argument(index))
     }
 
     /// The memory of the request, in bytes.
@@ -71,16 +89,16 @@ impl Request {
     /// The command's name, and its arguments as they stand in a part of a request.
     pub(crate) fn words(&self) -> SmallVec<[&[u8]; 8]> {
         let name = std::iter::once(self.command.name.as_bytes());
-        name.chain(self.arguments.iter().map(Vec::as_slice)).collect()
+        name.chain(self.arguments()).collect()
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        &self.arguments[self.command.key_of_part()]
+        self.argument(self.command.key_of_part())
     }
 
     /// Runs the command, and appends the reply to `out`.
     pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> Part {
-        let arguments: SmallVec<[&[u8]; 8]> = self.arguments.iter().map(Vec::as_slice).collect();
+        let arguments: SmallVec<[&[u8]; 8]> = self.arguments().collect();
         self.command.run_part(shard, self.token, &arguments, out, self.protocol)
     }
 }

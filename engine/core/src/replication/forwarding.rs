@@ -33,6 +33,7 @@ use std::time::Duration;
 use gridkv_cluster::replication::{Level, Why};
 use gridkv_cluster::wire::command::{Command, CommandReply, End};
 use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::commands::Runner;
@@ -100,7 +101,7 @@ pub(super) struct Handed {
 /// The commands that one core has handed over, and those that wait for them.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    queues: BTreeMap<Token, KeyQueue>,
+    queues: FxHashMap<Token, KeyQueue>,
     handed: BTreeMap<u64, Handed>,
     next_id: u64,
     /// Nodes that have left a command without an answer, with the end of the time for which they are avoided.

@@ -38,7 +38,7 @@ pub mod readiness;
 pub mod traces;
 mod watermarks;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +57,7 @@ use gridkv_storage::ReadError;
 use gridkv_storage::replicated::Answer;
 use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
 use rkyv::util::AlignedVec;
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use self::clearing::Clearing;
@@ -139,7 +140,7 @@ pub struct Replication {
     is_new_until: Option<Instant>,
     /// Requests that were not begun yet.
     incoming: VecDeque<Incoming>,
-    pending: BTreeMap<OpId, Pending>,
+    pending: FxHashMap<OpId, Pending>,
     forwarding: Forwarding,
     /// Outputs of the coordinator that are still to be carried out.
     todo: VecDeque<CoordinatorOutput>,
@@ -192,7 +193,7 @@ impl Replication {
             is_sharing: false,
             is_new_until: None,
             incoming: VecDeque::new(),
-            pending: BTreeMap::new(),
+            pending: FxHashMap::default(),
             forwarding: Forwarding::default(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
