@@ -46,6 +46,10 @@ pub enum Idle {
     Auto,
     /// It sleeps; waking it takes some microseconds, on a virtual machine up to 50.
     Park,
+    /// It sleeps, and while many clients send many requests, it waits up to this long for several of them. That saves
+    /// processor time, and may delay any work of the core by as much. Without io_uring, before Linux 6.12, on a thread of
+    /// the service, and while the core has tasks or waits for its disk, it is [`Idle::Park`].
+    Batch(Duration),
     /// It looks for work for this long before it sleeps.
     Spin(Duration),
     /// It never sleeps: the fastest answers, for a whole processor.
@@ -574,6 +578,7 @@ impl Config {
                 Idle::Auto => "auto".to_owned(),
                 Idle::Park => "park".to_owned(),
                 Idle::Spin(duration) => format!("spin:{}", time(duration)),
+                Idle::Batch(duration) => format!("batch:{}", time(duration)),
                 Idle::Poll => "poll".to_owned(),
             },
             "debug_commands" => self.debug_commands.to_string(),

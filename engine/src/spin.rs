@@ -90,7 +90,7 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     mut answer: F,
 ) -> impl Future<Output = F::Output> {
     let mut number = None;
-    let mut has_looked = idle == Idle::Park || is_core();
+    let mut has_looked = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
     std::future::poll_fn(move |context| {
         let output = Pin::new(&mut answer).poll(context);
         if output.is_ready() || has_looked {

@@ -52,7 +52,7 @@ fn idle_node_uses_no_processor() {
     let place = tempfile::tempdir().unwrap();
     let mut programs = Vec::new();
     for durability in ["commit", "interval:200ms", "none"] {
-        for idle in ["park", "spin:50us"] {
+        for idle in ["park", "batch:100us", "spin:50us"] {
             let data = place.path().join(format!("{durability} {idle}"));
             let data = data.to_str().unwrap();
             let mut arguments = vec!["--storage", "file", "--data", data, "--cores", "1"];

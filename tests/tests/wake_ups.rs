@@ -83,6 +83,19 @@ fn core_awaiting_a_task_hears_its_clients() {
     node.stop();
 }
 
+/// A core that waits for several requests serves the last ones, and single ones after them.
+#[test]
+fn batching_core_leaves_no_request_waiting() {
+    let node = Node::open(with(builder(SHAPES[0]), "idle", "batch:5ms"));
+    let mut clients: Vec<Client> = (0..40).map(|_| node.connect()).collect();
+    soak(100, |_| {
+        clients.iter_mut().for_each(|client| client.send(&["SET", "key", "value"]));
+        clients.iter_mut().for_each(|client| assert_eq!(client.reply(), ok()));
+        assert_eq!(clients[0].call(&["GET", "key"]), bulk("value"));
+    });
+    node.stop();
+}
+
 /// A core that spins before it sleeps loses no message either.
 #[test]
 fn spinning_core_loses_no_message() {

@@ -670,7 +670,8 @@ impl Links {
             if !out.is_empty() {
                 self.bytes_out += out.len() as u64;
                 link.traffic.bytes_out += out.len() as u64;
-                ring.send(connection, out);
+                // At once, so that the peer works while clients are answered here.
+                drop(ring.send_now(connection, out));
             }
         }
     }

@@ -167,9 +167,9 @@ pub const OPTIONS: &[OptionInfo] = &[
     ),
     option(
         "idle",
-        "auto|park|spin:TIME|poll",
+        "auto|park|batch:TIME|spin:TIME|poll",
         "auto",
-        "what a core does when it has nothing to do (auto: waits a moment for calls of its own process)",
+        "what a core does when it has nothing to do (auto: waits a moment for calls of its own process; batch: under load, for several requests)",
     ),
     option("max_clients", "N", "10000", "most clients at a time"),
     option(

@@ -63,6 +63,7 @@ fn bad_value_is_named_with_what_is_allowed() {
         ("sync", "fsync"),
         ("idle", "spin"),
         ("idle", "spin:fast"),
+        ("idle", "batch"),
         ("client_timeout", "soon"),
         ("debug_commands", "yes"),
         ("announce", "0.0.0.0:7379"),

@@ -102,10 +102,11 @@ pub(super) fn eviction(text: &str) -> Parsed<Eviction> {
 pub(super) fn idle(text: &str) -> Parsed<Idle> {
     match text.split_once(':') {
         Some(("spin", time)) => duration(time).map(Idle::Spin),
+        Some(("batch", time)) => duration(time).map(Idle::Batch),
         None if text == "auto" => Ok(Idle::Auto),
         None if text == "park" => Ok(Idle::Park),
         None if text == "poll" => Ok(Idle::Poll),
-        _ => expected("park, spin:TIME (such as spin:50us) or poll is needed"),
+        _ => expected("auto, park, batch:TIME, spin:TIME (such as spin:50us) or poll is needed"),
     }
 }
 

@@ -29,6 +29,15 @@ impl Runtime {
         }
     }
 
+    /// Lets the disk begin before replies are sent. In one submission with the sends, the kernel would hold the
+    /// writes back until it has done all of those, which takes as long as a commit.
+    pub(super) fn start_io(&mut self) {
+        if self.state.io.has_submissions() && self.server.has_work() {
+            self.submit_io();
+            self.server.ring.submit_queued();
+        }
+    }
+
     /// Waits until the kernel has finished all disk operations.
     pub(crate) fn finish_io(&mut self) {
         loop {

@@ -1,7 +1,7 @@
 //! The loop of a core.
 //!
 //! One turn: submit and reap in one system call, serve new requests, read the mailbox, let the stores write new
-//! records, post batches to other cores, and queue one send per connection. With no work left the core sleeps in its
+//! records, post batches to other cores, and send once per connection. With no work left the core sleeps in its
 //! data ring, which costs no further call; or, while tasks run, in the executor, which wakes on activity of the data
 //! ring and on the bell.
 
@@ -15,12 +15,12 @@ use futures_lite::FutureExt;
 use gridkv_core::forward::Mail;
 use gridkv_net::ring::Wait;
 
-use super::Runtime;
 use super::clock::wall_time;
 use super::executor::{self, Watched};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
 use super::turns::{Phase, Watch};
+use super::{CoreState, Runtime};
 use crate::config::Idle;
 #[cfg(feature = "node")]
 use crate::server::accept::ClientSocket;
@@ -169,8 +169,11 @@ impl Pump<'_> {
         watch.lap(&turns, Phase::Stores, has_run || self.runtime.state.core.shards.have_logs());
         let has_turned = self.runtime.turn_cluster() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
+        self.runtime.start_io();
         self.runtime.show_changes();
         let is_behind = self.send();
+        // Clients that have got room meanwhile may have written, and no further turn need follow.
+        self.runtime.show_changes();
         let Runtime { state, server } = &mut *self.runtime;
         self.ended_at = watch.end(&turns, Phase::Replies);
         #[cfg(feature = "node")]
@@ -249,7 +252,7 @@ impl Pump<'_> {
         }
         let Runtime { state, server } = &mut *self.runtime;
         match state.settings.idle {
-            Idle::Poll => return Wait::No,
+            Idle::Poll => return spin_once(state),
             Idle::Spin(duration) => {
                 if server.ring.has_work() {
                     self.idle_since = None;
@@ -257,12 +260,11 @@ impl Pump<'_> {
                 }
                 let since = *self.idle_since.get_or_insert(state.now);
                 if state.now.saturating_duration_since(since) < duration {
-                    std::hint::spin_loop();
-                    return Wait::No;
+                    return spin_once(state);
                 }
                 self.idle_since = None;
             }
-            Idle::Auto | Idle::Park => {}
+            Idle::Auto | Idle::Park | Idle::Batch(_) => {}
         }
         let bell = state.node.ports[state.id].bell();
         bell.fall_asleep();
@@ -271,7 +273,17 @@ impl Pump<'_> {
             state.node.ports[state.id].bell().wake_up();
             return Wait::No;
         }
-        self.runtime.state.counters.sleeps += 1;
+        let Runtime { state, server } = &mut *self.runtime;
+        state.counters.sleeps += 1;
+        // The end of a commit is what many clients wait for.
+        #[cfg(feature = "node")]
+        if let Idle::Batch(within) = state.settings.idle
+            && state.io.in_flight() == 0
+            && !state.io.has_submissions()
+            && let Some(count) = server.demand.batch_count(state.now, within)
+        {
+            return Wait::Several { count, within, limit };
+        }
         Wait::AtMost(limit)
     }
 
@@ -491,6 +503,18 @@ impl Pump<'_> {
             false
         }
     }
+}
+
+/// One step of a core that has no work and does not sleep.
+fn spin_once(state: &CoreState) -> Wait {
+    if state.io.in_flight() > 0 {
+        // The kernel finishes a durable write in a thread on the processor of the disk's interrupt. If that is this
+        // one, the thread would wait for the end of the core's time slice: 4 ms, for a write of 0.15 ms.
+        std::thread::yield_now();
+    } else {
+        std::hint::spin_loop();
+    }
+    Wait::No
 }
 
 /// The messages taken out of the mailbox.

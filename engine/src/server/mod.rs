@@ -13,6 +13,7 @@
 
 pub(crate) mod accept;
 pub(crate) mod commands;
+mod demand;
 pub(crate) mod feed;
 pub(crate) mod secure;
 pub(crate) mod session;
@@ -24,11 +25,15 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::Token;
 use gridkv_core::account::Unread;
 use gridkv_core::reply_to::{Part, ReplySlot};
+use gridkv_core::resp::peek_key;
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
+use smallvec::SmallVec;
 
+use self::demand::Demand;
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
 use crate::runtime::CoreState;
@@ -42,6 +47,13 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Largest number of clients accepted in a turn; a full backlog takes several turns.
 const ACCEPT_COUNT_TURN: usize = 64;
 
+/// Largest number of receives of a turn whose records are prefetched together.
+const PEEK_COUNT_MAX: usize = 64;
+
+/// Up to this many connections are answered by a system call each. The end of a send through the ring takes another
+/// turn before the core can sleep, which costs more than a few calls.
+const DIRECT_COUNT_MAX: usize = 8;
+
 /// Number and size of the empty output buffers that are kept for later replies.
 const POOL_COUNT: usize = 64;
 const POOL_BYTES: usize = 64 << 10;
@@ -49,6 +61,7 @@ const POOL_BYTES: usize = 64 << 10;
 /// The clients of one core.
 pub(crate) struct Server {
     pub(crate) ring: DataRing,
+    pub(crate) demand: Demand,
     sessions: Vec<Option<Box<Session>>>,
     session_count: usize,
     /// Connections whose output or end is checked before the turn ends.
@@ -83,6 +96,7 @@ impl Server {
     pub(crate) fn new(ring: DataRing, unread: Unread) -> Self {
         Self {
             ring,
+            demand: Demand::new(Instant::now()),
             sessions: Vec::new(),
             session_count: 0,
             queue: Vec::new(),
@@ -130,6 +144,7 @@ impl Server {
         let mut has_served = !self.accepted.is_empty();
         state.core.effort().renew();
         self.turn_at = state.now;
+        self.prefetch_received(state);
         while !state.core.effort().is_spent()
             && let Some(event) = self.ring.next_event()
         {
@@ -153,6 +168,18 @@ impl Server {
             self.on_accepted(state, socket, listener);
         }
         self.begin_one(state) || has_served
+    }
+
+    /// Prefetches the record of the first request of each client, so that clients without a pipeline wait for memory
+    /// together.
+    fn prefetch_received(&self, state: &CoreState) {
+        let shards = &state.core.shards;
+        let mut keys = self.ring.peek_received().take(PEEK_COUNT_MAX).filter_map(peek_key);
+        let (Some(first), Some(second)) = (keys.next(), keys.next()) else { return };
+        let keys = [first, second].into_iter().chain(keys);
+        let tokens: SmallVec<[Token; PEEK_COUNT_MAX]> =
+            keys.map(|key| shards.token_key().token(key)).collect();
+        shards.prefetch(&tokens);
     }
 
     /// Passes events on connections to peers to the cluster, and returns all others.
@@ -217,6 +244,7 @@ impl Server {
         let bytes = self.ring.bytes(&received);
         state.counters.input_bytes += bytes.len() as u64;
         session.client.active_at = state.now;
+        self.demand.note(id.slot());
         session.replies.lend(&mut self.pool);
         let before = session.input.len();
         let pause = if session.is_beginning() {
@@ -289,40 +317,61 @@ impl Server {
         self.cut_unfinished(state);
         state.node.ports[state.id].set_stranger_count(self.strangers.len());
         state.counters.stranger_disconnects = self.strangers.turned_away_count();
+        // Connections that wait for output to leave go on when the ring reports that, which begins another turn.
+        let may_be_direct = self.queue.len() <= DIRECT_COUNT_MAX && self.stalled.is_empty();
         for id in std::mem::take(&mut self.queue) {
             let Some(mut session) = self.take(id) else { continue };
             session.is_queued = false;
-            self.flush_session(state, &mut session);
+            let output = self.flush_session(state, &mut session);
+            let is_direct = may_be_direct && !session.is_paused;
             self.put(session);
+            match output {
+                Some(output) if is_direct => {
+                    if let Some(buffer) = self.ring.send_now(id, output) {
+                        self.on_sent(state, id, buffer);
+                    }
+                }
+                Some(output) => self.ring.send(id, output),
+                None => {}
+            }
         }
     }
 
-    fn flush_session(&mut self, state: &mut CoreState, session: &mut Session) {
+    /// Returns the bytes to send.
+    fn flush_session(&mut self, state: &mut CoreState, session: &mut Session) -> Option<Vec<u8>> {
         let id = session.connection;
         if self.ring.is_sending(id) {
-            return;
+            return None;
         }
         if let Some(output) = session.sealed_output() {
-            return self.ring.send(id, output);
+            return Some(output);
         }
-        if session.replies.has_output() {
-            let output = take_output(state, session);
-            if output.is_empty() {
-                return hold_back(state, session);
+        if !session.replies.has_output() {
+            if session.is_finished() {
+                self.wind_down(state, session);
             }
-            state.counters.output_bytes += output.len() as u64;
-            session.output_moved_at = state.now;
-            let output = session.seal(output);
-            if output.is_empty() {
-                // The client is refused before it could be sent a reason.
-                return self.ring.close(id);
-            }
-            session.sending_bytes = output.capacity();
-            return self.ring.send(id, output);
+            return None;
         }
-        if !session.is_finished() {
-            return;
+        let output = take_output(state, session);
+        if output.is_empty() {
+            hold_back(state, session);
+            return None;
         }
+        state.counters.output_bytes += output.len() as u64;
+        session.output_moved_at = state.now;
+        let output = session.seal(output);
+        if output.is_empty() {
+            // The client is refused before it could be sent a reason.
+            self.ring.close(id);
+            return None;
+        }
+        session.sending_bytes = output.capacity();
+        Some(output)
+    }
+
+    /// Takes the next step to the end of a connection that has all its replies, if it is to end.
+    fn wind_down(&mut self, state: &CoreState, session: &mut Session) {
+        let id = session.connection;
         match session.phase {
             Phase::Serving if session.input_ended && session.input.is_empty() => {
                 self.ring.close(id);

@@ -156,13 +156,20 @@ impl Buffers {
     /// When another ring has lent them.
     pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
         assert_eq!(lent.owner, self.owner, "a buffer is read from the ring that lent it");
-        let offset = usize::from(lent.id) * self.buffer_bytes as usize;
-        // SAFETY: `take`, of these very buffers, checked that the range lies within the mapping; the
-        // kernel does not write to a buffer between its completion and `recycle`, which takes
-        // `&mut self` and the `Lent`.
-        unsafe {
-            std::slice::from_raw_parts(self.memory.base.as_ptr().add(offset), lent.len as usize)
-        }
+        // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which takes the `Lent`.
+        unsafe { self.filled(lent.id, lent.len) }
+    }
+
+    /// The first `len` bytes of buffer `id`.
+    ///
+    /// # Safety
+    ///
+    /// A completion has named the buffer, and it was not recycled since.
+    pub(super) unsafe fn filled(&self, id: u16, len: u32) -> &[u8] {
+        assert!(id < self.count && len <= self.buffer_bytes);
+        let offset = usize::from(id) * self.buffer_bytes as usize;
+        // SAFETY: the range lies within the mapping, and to recycle the buffer takes `&mut self`.
+        unsafe { std::slice::from_raw_parts(self.memory.base.as_ptr().add(offset), len as usize) }
     }
 
     /// Gives a buffer back to the kernel.

@@ -23,18 +23,27 @@ impl Enter {
         Self { waiting }
     }
 
-    /// Submits, runs deferred work, and waits for one completion if asked to and none is there.
+    /// Submits, runs deferred work, and waits for completions if asked to and none is there.
     pub(super) fn turn(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
         let queued = uring.submission().len();
         let idle = uring.completion().is_empty();
         let result = match wait {
-            Wait::AtMost(limit) if idle => {
-                let limit = Timespec::from(limit);
-                let args = SubmitArgs::new().timespec(&limit);
+            Wait::AtMost(limit) | Wait::Several { limit, .. } if idle => {
                 let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
+                let time = Timespec::from(limit);
+                let (mut args, mut wanted) = (SubmitArgs::new().timespec(&time), 1);
+                // To the kernel no microseconds mean no bound.
+                if let Wait::Several { count, within, .. } = wait
+                    && let Ok(micros @ 1..) = u32::try_from(within.as_micros())
+                    && within < limit
+                    && uring.params().is_feature_min_timeout()
+                {
+                    (args, wanted) = (args.min_wait_usec(micros), to_submit + count);
+                }
+                let flags = self.waiting.bits();
                 // SAFETY: `args` and the time it points to outlive the call; the flags say that it
                 // is of this type.
-                unsafe { uring.submitter().enter(to_submit, 1, self.waiting.bits(), Some(&args)) }
+                unsafe { uring.submitter().enter(to_submit, wanted, flags, Some(&args)) }
             }
             // With nothing queued, the kernel is only entered if it has announced deferred work, or
             // completions for which the queue had no room.

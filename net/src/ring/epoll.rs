@@ -115,7 +115,9 @@ impl Epoll {
 
     pub(super) fn turn(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
         let mut limit = Timespec::default();
-        if let (Wait::AtMost(time), true) = (wait, self.completions.is_empty()) {
+        if let (Wait::AtMost(time) | Wait::Several { limit: time, .. }, true) =
+            (wait, self.completions.is_empty())
+        {
             limit = Timespec::try_from(time.min(Duration::from_secs(3_600))).expect("an hour fits");
             // `epoll` rounds up to whole milliseconds, and a log waits for less.
             if time < Duration::from_millis(2) {

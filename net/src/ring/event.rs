@@ -14,6 +14,16 @@ pub enum Wait {
     No,
     /// At most this long.
     AtMost(Duration),
+    /// At most `limit`; but at its beginning only for several events, besides the ends of what this turn submits.
+    /// Before Linux 6.12, and on `epoll`, it is [`Wait::AtMost`].
+    Several {
+        /// The number of events that end the wait at once.
+        count: u32,
+        /// The time after which one event is enough.
+        within: Duration,
+        /// The longest wait.
+        limit: Duration,
+    },
 }
 
 /// Bytes from a client, in a buffer of the ring.

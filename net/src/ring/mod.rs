@@ -47,6 +47,7 @@ mod event;
 #[expect(unsafe_code, reason = "the kernel is handed pointers")]
 mod kernel;
 mod request;
+mod send;
 mod setup;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -59,7 +60,7 @@ use io_uring::squeue;
 
 use self::buffers::Buffers;
 pub use self::conn::ConnectionId;
-use self::conn::{Connection, Connections, Receiving, Sending};
+use self::conn::{Connections, Receiving};
 pub use self::doorbell::Doorbell;
 use self::enter::Enter;
 use self::epoll::Epoll;
@@ -222,36 +223,6 @@ impl DataRing {
         id
     }
 
-    /// Sends all of `bytes`. [`Event::Sent`] reports when the kernel has taken them.
-    ///
-    /// # Panics
-    ///
-    /// When an earlier send of the connection is not finished, or `bytes` is empty.
-    pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
-        assert!(!bytes.is_empty());
-        let Some(connection) = self.connections.get(id) else { return };
-        if connection.closing {
-            return;
-        }
-        assert!(connection.sending.is_none(), "one send at a time");
-        connection.sending = Some(Sending { bytes, sent: 0 });
-        self.submit_send(id);
-    }
-
-    /// Whether a send of the connection is not finished.
-    #[must_use]
-    pub fn is_sending(&mut self, id: ConnectionId) -> bool {
-        self.connections.get(id).is_some_and(|connection| connection.sending.is_some())
-    }
-
-    /// Number of bytes of the current send that the kernel has not taken yet.
-    #[must_use]
-    pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
-        let connection = self.connections.get(id);
-        let sending = connection.and_then(|connection| connection.sending.as_ref());
-        sending.map_or(0, |sending| sending.bytes.len() - sending.sent)
-    }
-
     /// The socket of an open connection, for its figures.
     #[must_use]
     pub fn socket(&mut self, id: ConnectionId) -> Option<BorrowedFd<'_>> {
@@ -370,6 +341,14 @@ impl DataRing {
         self.kernel.turn(wait, &mut self.buffers, &mut self.completions)
     }
 
+    /// Hands the queued operations to the kernel at once, ahead of those that are queued later in this turn.
+    pub fn submit_queued(&mut self) {
+        if let Some(uring) = self.kernel.uring() {
+            // After an error they stay queued, and the next turn reports it.
+            let _ = uring.submit();
+        }
+    }
+
     /// Arms receives that found no buffer. It arms as many as there are buffers, since each takes one
     /// at once if its client has sent data, and fails again if there is none.
     fn arm_starved(&mut self) {
@@ -434,6 +413,16 @@ impl DataRing {
     #[must_use]
     pub fn bytes(&self, received: &Received) -> &[u8] {
         self.buffers.bytes(&received.lent)
+    }
+
+    /// The bytes of the [`Event::Received`]s that are still to come out, oldest first.
+    #[expect(unsafe_code, reason = "memory is shared with the kernel")]
+    pub fn peek_received(&self) -> impl Iterator<Item = &[u8]> {
+        self.completions.iter().filter_map(|entry| {
+            let (buffer, len) = (entry.buffer?, u32::try_from(entry.result).ok()?);
+            // SAFETY: a buffer can only be recycled after its completion has left this queue.
+            Some(unsafe { self.buffers.filled(buffer, len) })
+        })
     }
 
     /// Gives the buffer of an event back.
@@ -541,33 +530,6 @@ impl DataRing {
         received.map(Event::Received)
     }
 
-    fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
-        let connection = self.connections.get(id).expect("a slot outlives its operations");
-        connection.operations -= 1;
-        if connection.closing {
-            connection.sending = None;
-            return self.free_if_over(id);
-        }
-        let sending = connection.sending.as_mut().expect("a send completes once");
-        match usize::try_from(entry.result) {
-            Ok(len) => sending.sent += len,
-            Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
-            Err(_) => {
-                // The unsent bytes are lost, so sending later ones would make no sense.
-                connection.sending = None;
-                self.close(id);
-                return None;
-            }
-        }
-        if sending.sent < sending.bytes.len() {
-            self.submit_send(id);
-            return None;
-        }
-        let mut bytes = connection.sending.take().expect("looked at above").bytes;
-        bytes.clear();
-        Some(Event::Sent(id, bytes))
-    }
-
     fn on_operation_over(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         connection.operations -= 1;
@@ -597,18 +559,6 @@ impl DataRing {
         connection.operations += 1;
         let target = user_data(Operation::Receive, id);
         self.push(Request::Cancel(target), Operation::Cancel, id);
-    }
-
-    fn submit_send(&mut self, id: ConnectionId) {
-        let connection = self.connections.get(id).expect("the caller has looked it up");
-        connection.operations += 1;
-        let Connection { socket, sending, .. } = connection;
-        let sending = sending.as_ref().expect("the caller has put it there");
-        let rest = &sending.bytes[sending.sent..];
-        // The kernel takes at most this much at once anyway; the rest follows.
-        let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
-        let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);
-        self.push(send, Operation::Send, id);
     }
 
     fn arm_accepts(&mut self) {

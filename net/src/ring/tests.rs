@@ -127,6 +127,63 @@ fn answer_larger_than_the_socket_buffers_arrives_whole() {
 }
 
 #[test]
+fn direct_send_reports_only_a_rest() {
+    let mut world = World::new();
+    let (mut client, id) = world.connect();
+    assert_eq!(world.ring.send_now(id, b"short".to_vec()), Some(Vec::new()));
+    assert!(!world.ring.is_sending(id));
+    let long: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
+    let expected = [b"short", &long[..]].concat();
+    assert_eq!(world.ring.send_now(id, long), None);
+    let reader = std::thread::spawn(move || {
+        let mut got = vec![0; expected.len()];
+        client.read_exact(&mut got).unwrap();
+        assert!(got == expected, "every byte is in its place");
+        client
+    });
+    assert!(matches!(world.next(), Event::Sent(of, _) if of == id));
+    drop(reader.join().unwrap());
+}
+
+#[test]
+fn direct_send_that_fails_closes_the_connection() {
+    let mut world = World::new();
+    let (_client, id) = world.connect();
+    world.ring.finish_sending(id);
+    assert_eq!(world.ring.send_now(id, b"late".to_vec()), None);
+    while !matches!(world.next(), Event::Closed(of) if of == id) {}
+}
+
+#[test]
+fn peek_shows_receives_that_are_still_to_come() {
+    let mut world = World::new();
+    let mut clients = [world.connect().0, world.connect().0];
+    for (count, (client, bytes)) in (1..).zip(clients.iter_mut().zip([b"one", b"two"])) {
+        client.write_all(bytes).unwrap();
+        while world.ring.peek_received().count() < count {
+            world.ring.turn(Wait::AtMost(Duration::from_millis(100))).unwrap();
+            assert!(world.started.elapsed() < LIMIT);
+        }
+    }
+    assert!(world.ring.peek_received().eq([b"one", b"two"]));
+    assert_eq!(world.receive(3), b"one");
+    assert!(world.ring.peek_received().eq([b"two"]));
+}
+
+#[test]
+fn wait_for_several_ends_with_one() {
+    // The kernel would take less than a microsecond for no bound.
+    for within in [Duration::from_nanos(500), Duration::from_millis(20)] {
+        let mut world = World::new();
+        let (mut client, _) = world.connect();
+        client.write_all(b"one").unwrap();
+        world.ring.turn(Wait::Several { count: 5, within, limit: LIMIT }).unwrap();
+        assert!(world.started.elapsed() < LIMIT);
+        assert_eq!(world.receive(3), b"one");
+    }
+}
+
+#[test]
 fn buffer_shortage_starves_no_connection() {
     let mut world = World::new();
     let mut clients: Vec<_> = (0..40).map(|_| world.connect()).collect();
@@ -508,6 +565,10 @@ fn portable_ring_behaves_the_same() {
     clients_keep_their_listener_until_it_stops();
     bytes_go_in_and_out_in_order();
     answer_larger_than_the_socket_buffers_arrives_whole();
+    direct_send_reports_only_a_rest();
+    direct_send_that_fails_closes_the_connection();
+    peek_shows_receives_that_are_still_to_come();
+    wait_for_several_ends_with_one();
     buffer_shortage_starves_no_connection();
     paused_connection_is_read_after_resuming();
     pausing_and_resuming_at_once_loses_nothing();

@@ -40,6 +40,18 @@ pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
+/// The second word of the request with which `input` seems to begin, if that has a few short words. A guess, for
+/// prefetching: it is the key of most commands.
+#[inline]
+#[must_use]
+pub fn peek_key(input: &[u8]) -> Option<&[u8]> {
+    let [b'*', b'2'..=b'9', b'\r', b'\n', name @ ..] = input else { return None };
+    let (header_len, len) = parse_short_bulk_header(name)?;
+    let key = name.get(header_len + len + 2..)?;
+    let (header_len, len) = parse_short_bulk_header(key)?;
+    key.get(header_len..header_len + len)
+}
+
 /// Appends `kind`, `number` and a line end.
 #[inline]
 pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
@@ -113,6 +125,15 @@ mod tests {
         ] {
             assert_eq!(parse_short_bulk_header(text.as_bytes()), found, "{text:?}");
         }
+    }
+
+    #[test]
+    fn key_is_peeked_only_when_whole() {
+        let request = b"*3\r\n$3\r\nSET\r\n$4\r\nname\r\n$1\r\nv\r\n";
+        for len in 0..=request.len() {
+            assert_eq!(peek_key(&request[..len]), (len >= 21).then_some(&b"name"[..]), "{len}");
+        }
+        assert_eq!(peek_key(b"*1\r\n$4\r\nPING\r\n$1\r\nk\r\n"), None);
     }
 
     proptest! {

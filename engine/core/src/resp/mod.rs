@@ -31,6 +31,7 @@ pub mod value;
 pub use arguments::Arguments;
 pub use client::{ReplyError, ReplyKind, ReplyScanner, ScannedReply, encode_command, scan_reply};
 pub use error::ProtocolError;
+pub use header::peek_key;
 pub use limits::{Authentication, Limits};
 pub use parser::{Parser, Step};
 pub use reply::{Protocol, Reply};

@@ -1,0 +1,76 @@
+//! How many requests are worth waiting for, with [`Idle::Batch`](crate::Idle::Batch).
+//!
+//! A core that is faster than its clients wakes up for every few requests, and that costs more than serving them.
+//! To wait for several pays only if they come soon, and from many clients: one that waits for its reply sends no more.
+
+use std::time::{Duration, Instant};
+
+/// The time over which demand is measured.
+const WINDOW: Duration = Duration::from_millis(1);
+
+/// A wait for fewer requests saves less than its timer costs.
+const COUNT_MIN: u32 = 4;
+
+/// The clients that have sent something lately, and how often.
+pub(crate) struct Demand {
+    begun_at: Instant,
+    /// A bit for each client; more than 64 share them.
+    clients: u64,
+    receive_count: u32,
+    /// The result of the window before.
+    batch_count: u32,
+}
+
+impl Demand {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self { begun_at: now, clients: 0, receive_count: 0, batch_count: 0 }
+    }
+
+    /// Counts a receive on the connection in `slot`.
+    pub(super) const fn note(&mut self, slot: usize) {
+        self.clients |= 1 << (slot % u64::BITS as usize);
+        self.receive_count = self.receive_count.saturating_add(1);
+    }
+
+    /// The number of receives to wait for during `within`; `None` if the first one should end the wait.
+    pub(crate) fn batch_count(&mut self, now: Instant, within: Duration) -> Option<u32> {
+        let took = now.saturating_duration_since(self.begun_at);
+        if took >= WINDOW {
+            let expected = within.div_duration_f32(took) * self.receive_count as f32;
+            // Requests come in bursts, so twice the mean is often reached; and half of the clients go on meanwhile.
+            let batch_count = ((2.0 * expected) as u32).min(self.clients.count_ones() / 2);
+            *self = Self { batch_count, ..Self::new(now) };
+        }
+        Some(self.batch_count).filter(|count| *count >= COUNT_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WITHIN: Duration = Duration::from_micros(100);
+
+    #[test]
+    fn batch_needs_many_clients_and_many_requests() {
+        for (client_count, receive_count, millis, expected) in [
+            (50, 1_000, 1, Some(25)),
+            (5_000, 5_000, 1, Some(32)),
+            (50, 52, 1, Some(10)),
+            (7, 1_000, 1, None),
+            (50, 15, 1, None),
+            (50, 1_000, 100, None),
+        ] {
+            let start = Instant::now();
+            let mut demand = Demand::new(start);
+            (0..receive_count).for_each(|number| demand.note(number % client_count));
+            let now = start + WINDOW * millis;
+            assert_eq!(
+                demand.batch_count(now, WITHIN),
+                expected,
+                "{client_count}, {receive_count}"
+            );
+            assert_eq!(demand.batch_count(now + WINDOW, WITHIN), None, "after a quiet window");
+        }
+    }
+}

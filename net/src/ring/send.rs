@@ -1,0 +1,104 @@
+//! Sends, one at a time for each connection.
+
+use std::os::fd::AsRawFd;
+
+use rustix::net::SendFlags;
+
+use super::conn::{Connection, Sending};
+use super::request::{Completion, Request};
+use super::{ConnectionId, DataRing, Event, Operation};
+
+impl DataRing {
+    /// Sends all of `bytes`. [`Event::Sent`] reports when the kernel has taken them.
+    ///
+    /// # Panics
+    ///
+    /// When an earlier send of the connection is not finished, or `bytes` is empty.
+    pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
+        let Some(connection) = self.sender(id, &bytes) else { return };
+        connection.sending = Some(Sending { bytes, sent: 0 });
+        self.submit_send(id);
+    }
+
+    /// Sends with a system call of its own, and returns the empty vector if the kernel has taken all of it: then no
+    /// event follows. Otherwise it goes on as [`DataRing::send`].
+    ///
+    /// # Panics
+    ///
+    /// As that.
+    #[must_use]
+    pub fn send_now(&mut self, id: ConnectionId, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let connection = self.sender(id, &bytes)?;
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        // An error that lasts is met again by the next send, which handles it.
+        let sent = rustix::net::send(&connection.socket, &bytes, flags).unwrap_or(0);
+        if sent == bytes.len() {
+            bytes.clear();
+            return Some(bytes);
+        }
+        connection.sending = Some(Sending { bytes, sent });
+        self.submit_send(id);
+        None
+    }
+
+    /// The connection, if it may still send.
+    fn sender(&mut self, id: ConnectionId, bytes: &[u8]) -> Option<&mut Connection> {
+        assert!(!bytes.is_empty());
+        let connection = self.connections.get(id).filter(|it| !it.closing)?;
+        assert!(connection.sending.is_none(), "one send at a time");
+        Some(connection)
+    }
+
+    /// Whether a send of the connection is not finished.
+    #[must_use]
+    pub fn is_sending(&mut self, id: ConnectionId) -> bool {
+        self.connections.get(id).is_some_and(|connection| connection.sending.is_some())
+    }
+
+    /// Number of bytes of the current send that the kernel has not taken yet.
+    #[must_use]
+    pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
+        let connection = self.connections.get(id);
+        let sending = connection.and_then(|connection| connection.sending.as_ref());
+        sending.map_or(0, |sending| sending.bytes.len() - sending.sent)
+    }
+
+    pub(super) fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
+        let connection = self.connections.get(id).expect("a slot outlives its operations");
+        connection.operations -= 1;
+        if connection.closing {
+            connection.sending = None;
+            return self.free_if_over(id);
+        }
+        let sending = connection.sending.as_mut().expect("a send completes once");
+        match usize::try_from(entry.result) {
+            Ok(len) => sending.sent += len,
+            Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
+            Err(_) => {
+                // The unsent bytes are lost, so sending later ones would make no sense.
+                connection.sending = None;
+                self.close(id);
+                return None;
+            }
+        }
+        if sending.sent < sending.bytes.len() {
+            self.submit_send(id);
+            return None;
+        }
+        let mut bytes = connection.sending.take().expect("looked at above").bytes;
+        bytes.clear();
+        Some(Event::Sent(id, bytes))
+    }
+
+    fn submit_send(&mut self, id: ConnectionId) {
+        let connection = self.connections.get(id).expect("the caller has looked it up");
+        connection.operations += 1;
+        let Connection { socket, sending, .. } = connection;
+        let sending = sending.as_ref().expect("the caller has put it there");
+        let rest = &sending.bytes[sending.sent..];
+        // The kernel takes at most this much at once anyway; the rest follows.
+        let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
+        let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);
+        self.push(send, Operation::Send, id);
+    }
+}
