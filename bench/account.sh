@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Where the time of a GET goes: in `gridkv-bench respond`, which stores nothing, in GridKV and in Valkey.
 # Writes the table in bench/RESULTS.md. Servers run on processor 0, valkey-benchmark on processor 1; nothing else
-# should run meanwhile. Takes about 3 minutes, and needs the right to count the kernel's tracepoints (root has it).
+# should run meanwhile. Takes about 5 minutes, and needs the right to count the kernel's tracepoints (root has it).
 #
 # Usage: bench/account.sh
 #   ROUNDS=7 in the environment changes how often times are measured.
@@ -15,7 +15,7 @@ perf stat -e raw_syscalls:sys_enter true 2>/dev/null || fail "perf may not count
 cargo build --release -q -p gridkv -p gridkv-bench
 bin=${CARGO_TARGET_DIR:-target}/release
 place=$(mktemp -d)
-trap 'kill -9 $(jobs -p) 2>/dev/null || true; wait 2>/dev/null || true; rm -rf "$place"' EXIT
+trap 'kill -9 "${pids[@]}" 2>/dev/null || true; rm -rf "$place"' EXIT
 
 keys=1000000
 gridkv="$bin/gridkv --cpus 0 --storage memory --admin off --listen 127.0.0.1:PORT"
@@ -31,6 +31,7 @@ start() { # server, words before its command, words behind it
     # shellcheck disable=SC2086
     taskset -c 0 ${2:-} ${commands[$1]/PORT/$port} ${3:-} >"$place/log" 2>&1 &
     pids[$1]=$!
+    disown
     for _ in $(seq 300); do
         if valkey-cli -p $port ping >/dev/null 2>&1; then
             valkey-cli -p $port config set save '' >/dev/null 2>&1 || true
@@ -103,6 +104,7 @@ simulated() { # server
         note "$1.$pipeline" misses "$(per $((${reads:-0} + ${writes:-0})) $count)"
     done
     kill -9 "${pids[$1]}"
+    pids=()
 }
 
 median() { # row, figure, format
@@ -121,7 +123,7 @@ for pipeline in "${pipelines[@]}"; do
     for server in "${!names[@]}"; do counts "$server" "$pipeline"; done
 done
 kill -9 "${pids[@]}"
-wait 2>/dev/null
+pids=()
 for server in 0 1 3; do simulated $server; done
 
 columns=('rate|%.0f|1,000 requests a second' 'p50|%.2f|p50, ms' 'time|%.2f|us' 'ratio|%.2f|over Valkey'
