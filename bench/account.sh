@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Where the time of a GET goes: in `gridkv-bench respond`, which stores nothing, in GridKV and in Valkey.
 # Writes the table in bench/RESULTS.md. Servers run on processor 0, valkey-benchmark on processor 1; nothing else
-# should run meanwhile. Takes about 5 minutes, and needs the right to count the kernel's tracepoints (root has it).
+# should run meanwhile. Takes about 3 minutes, and needs the right to count the kernel's tracepoints (root has it).
 #
 # Usage: bench/account.sh
 #   ROUNDS=7 in the environment changes how often times are measured.
@@ -85,23 +85,29 @@ counts() { # server, pipeline
         awk '{ kernel += length($1) == 16 } END { print 100 * kernel / NR }')"
 }
 
+grind() { # server, pipeline, requests; prints instructions and misses of the last cache
+    callgrind_control -z "${pids[$1]}" >/dev/null 2>&1
+    load "$1" "$2" "$3" $keys >/dev/null
+    callgrind_control -d "${pids[$1]}" >/dev/null 2>&1
+    # Ir Dr Dw I1mr D1mr D1mw ILmr DLmr DLmw
+    awk '/^totals:/ { printf "%.0f %.0f\n", $2, $9 + $10 }' "$place/grind$1".*
+    rm "$place/grind$1".*
+}
+
 # Valgrind does not follow what io_uring does to memory.
 simulated() { # server
-    local options='' pipeline count=19200
+    local options='' pipeline count=19200 own misses own_less misses_less
     [[ ${names[$1]} != GridKV ]] || options='--runtime portable'
     start "$1" "valgrind --tool=callgrind --instr-atstart=no --cache-sim=yes --LL=8388608,16,64 \
         --callgrind-out-file=$place/grind$1" "$options"
     callgrind_control -i on "${pids[$1]}" >/dev/null 2>&1
     load "$1" 64 $((count * 4)) $keys >/dev/null
     for pipeline in "${pipelines[@]}"; do
-        callgrind_control -z "${pids[$1]}" >/dev/null 2>&1
-        load "$1" "$pipeline" $count $keys >/dev/null
-        callgrind_control -d "${pids[$1]}" >/dev/null 2>&1
-        # Ir Dr Dw I1mr D1mr D1mw ILmr DLmr DLmw
-        read -r _ own _ _ _ _ _ _ reads writes < <(grep -h '^totals:' "$place/grind$1".*)
-        rm "$place/grind$1".*
-        note "$1.$pipeline" own "$(per "$own" $count)"
-        note "$1.$pipeline" misses "$(per $((${reads:-0} + ${writes:-0})) $count)"
+        # The difference of two runs leaves out what connections cost.
+        read -r own misses < <(grind "$1" "$pipeline" $((count * 2)))
+        read -r own_less misses_less < <(grind "$1" "$pipeline" $count)
+        note "$1.$pipeline" own "$(per $((own - own_less)) $count)"
+        note "$1.$pipeline" misses "$(per $((misses > misses_less ? misses - misses_less : 0)) $count)"
     done
     kill -9 "${pids[$1]}"
     pids=()
