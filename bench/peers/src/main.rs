@@ -1,0 +1,176 @@
+//! GridKV beside two embedded stores that replicate, d-engine and hiqlite, in turn.
+//!
+//! ```text
+//! cargo run --release --manifest-path bench/peers/Cargo.toml -- DIR
+//! ```
+//!
+//! The build needs `protoc`. Each turn is a child process, `peers DIR STORE`, with three nodes of
+//! one store on loopback. It writes all keys, then measures calls on random keys at one node: the
+//! leader, if there is one. [`Store`] says what an answered write means.
+//!
+//! # Differences
+//!
+//! - A node of GridKV has one thread of its own. The others share tokio's threads with the callers.
+//! - d-engine answers linearizable reads without the other nodes while its lease holds. It has
+//!   fewer keys ([`Store::key_count`]), in its file store; its default, RocksDB, is not measured.
+//! - hiqlite runs SQL, and its linearizable reads go through a socket even at the leader.
+
+#![forbid(unsafe_code)]
+
+mod store;
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use hdrhistogram::Histogram;
+use rustix::time::{ClockId, clock_gettime};
+use store::{NAMES, Store};
+use tokio::task::JoinSet;
+
+const KEYS_PER_LOADER: u32 = 500;
+const TASK_COUNTS: [usize; 2] = [1, 50];
+const ROUND_COUNT: usize = 3;
+const DURATION: Duration = Duration::from_secs(1);
+const TURN_DURATION_MAX: Duration = Duration::from_secs(60);
+/// Begins a child's lines of figures; a store may print others.
+const MARK: &str = "figures: ";
+
+#[derive(Clone, Copy)]
+enum Call {
+    Write,
+    Read,
+}
+
+fn main() -> Result<()> {
+    match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
+        [dir] => compare(Path::new(dir)),
+        [dir, name] => {
+            let runtime = tokio::runtime::Runtime::new()?;
+            let turn = async { tokio::time::timeout(TURN_DURATION_MAX, turn(name, dir)).await? };
+            let result = runtime.block_on(turn).inspect_err(|it| eprintln!("{name}: {it:#}"));
+            // Does not wait for the nodes to stop.
+            std::process::exit(result.is_err().into())
+        }
+        _ => bail!("usage: peers DIR"),
+    }
+}
+
+/// Gives each store its turns, and prints the medians of the figures and the sum of the errors.
+fn compare(dir: &Path) -> Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let mut rows: Vec<(String, Vec<Vec<f64>>)> = Vec::new();
+    for name in NAMES.repeat(ROUND_COUNT) {
+        let place = tempfile::tempdir_in(dir)?;
+        let mut child = Command::new(std::env::current_exe()?);
+        let output = child.arg(place.path()).arg(name).stderr(Stdio::inherit()).output()?;
+        ensure!(output.status.success(), "the turn of {name} failed: {}", output.status);
+        for line in String::from_utf8(output.stdout)?.lines() {
+            let Some(line) = line.strip_prefix(MARK) else { continue };
+            let (label, figures) = line.rsplit_once(" | ").context("a line has no figures")?;
+            let figures = figures.split(' ').map(str::parse).collect::<Result<_, _>>()?;
+            match rows.iter_mut().find(|(known, _)| known == label) {
+                Some((_, rounds)) => rounds.push(figures),
+                None => rows.push((label.to_owned(), vec![figures])),
+            }
+        }
+    }
+    println!(
+        "| store | operation | tasks | requests a second | p50 us | p99 us | CPU us a request | errors |"
+    );
+    println!("|---|---|---:|---:|---:|---:|---:|---:|");
+    for (label, rounds) in rows {
+        let column = |at: usize| rounds.iter().map(move |figures| figures[at]);
+        let [rate, p50, p99, cpu] = [0, 1, 2, 3].map(|at| median(column(at).collect()));
+        let errors: f64 = column(4).sum();
+        println!("| {label} | {rate:.0} | {p50:.0} | {p99:.0} | {cpu:.1} | {errors} |");
+    }
+    println!("\nd-engine has a tenth of the keys, and answers writes before they are on disk.");
+    Ok(())
+}
+
+fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
+
+/// Opens a store, writes all keys, and prints a line for each measurement.
+async fn turn(name: &str, dir: &str) -> Result<()> {
+    let store = Store::open(name, Path::new(dir)).await.context("opening")?;
+    let firsts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
+    let loads: JoinSet<_> = firsts.map(|it| store.clone().load(it..it + KEYS_PER_LOADER)).collect();
+    loads.join_all().await.into_iter().collect::<Result<()>>().context("loading")?;
+
+    let mut operations = Vec::new();
+    if store.linearizable().is_some() {
+        operations.push(("write, quorum", Call::Write, store.clone()));
+    }
+    let store = store.linearizable().unwrap_or(store);
+    operations.push(("write, linearizable", Call::Write, store.clone()));
+    operations.push(("read, linearizable", Call::Read, store));
+    for (operation, call, store) in operations {
+        for task_count in TASK_COUNTS {
+            let figures = measure(&store, call, task_count).await?.map(|it| it.to_string());
+            println!("{MARK}{name} | {operation} | {task_count} | {}", figures.join(" "));
+        }
+    }
+    Ok(())
+}
+
+/// Requests a second, p50, p99 and CPU time a request in microseconds, and the number of errors.
+/// Requests that fail count as errors only.
+async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5]> {
+    let (start, cpu_start) = (Instant::now(), cpu_time()?);
+    let callers: JoinSet<_> =
+        (0..task_count).map(|_| call_until(store.clone(), call, start + DURATION)).collect();
+    let results = callers.join_all().await;
+    let (elapsed, cpu) = (start.elapsed(), cpu_time()? - cpu_start);
+
+    let (mut latencies_ns, mut errors) = (Histogram::<u64>::new(3)?, Vec::new());
+    for result in results {
+        let (own_latencies_ns, own_errors) = result?;
+        latencies_ns.add(own_latencies_ns)?;
+        errors.extend(own_errors);
+    }
+    if let Some(first) = errors.first() {
+        eprintln!("{} errors, among them: {first:#}", errors.len());
+    }
+    let count = latencies_ns.len() as f64;
+    let [p50, p99] = [0.5, 0.99].map(|it| latencies_ns.value_at_quantile(it) as f64 / 1e3);
+    Ok([
+        count / elapsed.as_secs_f64(),
+        p50,
+        p99,
+        cpu.as_secs_f64() * 1e6 / count,
+        errors.len() as f64,
+    ])
+}
+
+/// Calls back to back; returns the latencies in nanoseconds, and the errors.
+async fn call_until(
+    store: Store,
+    call: Call,
+    end: Instant,
+) -> Result<(Histogram<u64>, Vec<anyhow::Error>)> {
+    let (mut latencies_ns, mut errors) = (Histogram::new(3)?, Vec::new());
+    while let start = Instant::now()
+        && start < end
+    {
+        let number = fastrand::u32(..store.key_count());
+        let result = match call {
+            Call::Write => store.write(number).await,
+            Call::Read => store.read(number).await,
+        };
+        match result {
+            Ok(()) => latencies_ns.record(start.elapsed().as_nanos().try_into()?)?,
+            Err(error) => errors.push(error),
+        }
+    }
+    Ok((latencies_ns, errors))
+}
+
+/// The CPU time of all threads of this process: three nodes and the callers.
+fn cpu_time() -> Result<Duration> {
+    Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
+}

@@ -1,0 +1,191 @@
+//! The stores, each as three nodes in this process, and what each promises when it answers.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use d_engine::{EmbeddedClient, EmbeddedEngine, FileStateMachine, FileStorageEngine};
+use gridkv::{Consistency, Engine, Handle};
+use hiqlite::{LogSync, Node, NodeConfig, Params};
+use tokio::task::JoinSet;
+
+pub const NAMES: [&str; 3] = ["GridKV", "d-engine", "hiqlite"];
+const VALUE: [u8; 64] = [b'v'; 64];
+const PATIENCE: Duration = Duration::from_secs(10);
+const CREATE: &str = "CREATE TABLE kv (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID";
+const INSERT: &str = "INSERT OR REPLACE INTO kv VALUES ($1, $2)";
+const SELECT: &str = "SELECT value FROM kv WHERE key = $1";
+
+/// A client at one node of a cluster. The nodes run until the process ends.
+#[derive(Clone)]
+pub enum Store {
+    /// An answered write is on the disks of a majority.
+    GridKv(Handle),
+    /// An answered write is in the memory of a majority; no setting makes it wait for a disk.
+    DEngine(Arc<EmbeddedClient>),
+    /// An answered write is on the disks of a majority, with `LogSync::Immediate` (no default).
+    Hiqlite(hiqlite::Client),
+}
+
+impl Store {
+    /// Starts the nodes of one of [`NAMES`], and waits until all three are members.
+    pub async fn open(name: &str, dir: &Path) -> Result<Self> {
+        match name {
+            "GridKV" => open_gridkv(dir).await,
+            "d-engine" => open_d_engine(dir).await,
+            "hiqlite" => open_hiqlite(dir).await,
+            _ => bail!("{name} is none of {NAMES:?}"),
+        }
+    }
+
+    /// Fewer for d-engine, whose file store writes all keys anew after every 1,000 writes.
+    pub fn key_count(&self) -> u32 {
+        if matches!(self, Self::DEngine(_)) { 10_000 } else { 100_000 }
+    }
+
+    /// The same store with linearizable calls, if those are not its default.
+    pub fn linearizable(&self) -> Option<Self> {
+        let Self::GridKv(handle) = self else { return None };
+        Some(Self::GridKv(handle.with_consistency(Consistency::Linearizable)))
+    }
+
+    pub async fn write(&self, number: u32) -> Result<()> {
+        match self {
+            Self::GridKv(handle) => handle.set(key(number), VALUE).await?,
+            Self::DEngine(client) => client.put(key(number), VALUE).await?,
+            Self::Hiqlite(client) => _ = client.execute(INSERT, row(number)).await?,
+        }
+        Ok(())
+    }
+
+    /// Reads a key; it is an error if that has not [`VALUE`].
+    pub async fn read(&self, number: u32) -> Result<()> {
+        let key = key(number);
+        let value = match self {
+            Self::GridKv(handle) => handle.get(key).await?,
+            Self::DEngine(client) => client.get_linearizable(key).await?.map(Vec::from),
+            Self::Hiqlite(client) => {
+                let mut rows = client.query_consistent(SELECT, vec![key.into()]).await?;
+                rows.first_mut().map(|it| it.try_get::<Vec<u8>>("value")).transpose()?
+            }
+        };
+        match value {
+            Some(value) if value == VALUE => Ok(()),
+            other => bail!("a read found {other:?}"),
+        }
+    }
+
+    /// Writes keys before the measurement; hiqlite in one transaction, to save time.
+    pub async fn load(self, numbers: Range<u32>) -> Result<()> {
+        if let Self::Hiqlite(client) = &self {
+            let rows: Vec<_> = numbers.map(|number| (INSERT, row(number))).collect();
+            client.txn(rows).await?.into_iter().try_for_each(|it| it.map(drop))?;
+        } else {
+            for number in numbers {
+                self.write(number).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A key of 16 bytes.
+fn key(number: u32) -> Vec<u8> {
+    format!("key:{number:012}").into_bytes()
+}
+
+fn row(number: u32) -> Params {
+    vec![key(number).into(), VALUE.to_vec().into()]
+}
+
+fn free_addresses() -> Result<Vec<SocketAddr>> {
+    (0..3).map(|_| Ok(gridkv_net::free_address(Ipv4Addr::LOCALHOST.into())?)).collect()
+}
+
+async fn open_gridkv(dir: &Path) -> Result<Store> {
+    let addresses = free_addresses()?;
+    let mut handles = Vec::new();
+    for (at, address) in addresses.iter().enumerate() {
+        let builder = Engine::builder().cores(1).data(dir.join(at.to_string()));
+        let engine = builder.cluster(*address).join(addresses[..at].to_vec()).open()?;
+        handles.push(engine.handle());
+        std::mem::forget(engine);
+    }
+    for handle in &handles {
+        handle.wait_ready().await?;
+        while handle.members().await?.iter().filter(|it| it.state == "alive").count() < 3 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    Ok(Store::GridKv(handles.swap_remove(0)))
+}
+
+/// With its files instead of RocksDB, without snapshots, and with more than 50 ms for a request.
+async fn open_d_engine(dir: &Path) -> Result<Store> {
+    let addresses = free_addresses()?;
+    // Role 1 is a follower, status 3 a voter.
+    let member =
+        |(id, address)| format!("{{id = {id}, address = '{address}', role = 1, status = 3}}");
+    let members = (1..).zip(&addresses).map(member).collect::<Vec<_>>().join(", ");
+    let mut engines = Vec::new();
+    for (id, address) in (1..).zip(&addresses) {
+        let dir = dir.join(id.to_string());
+        let log = Arc::new(FileStorageEngine::new(dir.join("log"))?);
+        let state = Arc::new(FileStateMachine::new(dir.join("state")).await?);
+        let text = format!(
+            "cluster.node_id = {id}
+            cluster.listen_address = '{address}'
+            cluster.initial_cluster = [{members}]
+            cluster.db_root_dir = {dir:?}
+            cluster.log_dir = {dir:?}
+            raft.snapshot.snapshots_dir = {dir:?}
+            raft.snapshot.enable = false
+            raft.general_raft_timeout_duration_in_ms = {}",
+            PATIENCE.as_millis()
+        );
+        let config = dir.join("node.toml");
+        std::fs::write(&config, text)?;
+        engines.push(EmbeddedEngine::start_custom(log, state, config.to_str()).await?);
+    }
+    let mut leader_id = 0;
+    for engine in &engines {
+        leader_id = engine.wait_ready(PATIENCE).await?.leader_id;
+    }
+    Ok(Store::DEngine(engines.leak()[leader_id as usize - 1].client()))
+}
+
+async fn open_hiqlite(dir: &Path) -> Result<Store> {
+    let addresses = free_addresses()?.into_iter().zip(free_addresses()?);
+    let node =
+        |(id, (raft, api))| Node { id, addr_raft: format!("{raft}"), addr_api: format!("{api}") };
+    let nodes: Vec<Node> = (1..).zip(addresses).map(node).collect();
+    let mut starts = JoinSet::new();
+    for node in &nodes {
+        starts.spawn(hiqlite::start_node(NodeConfig {
+            node_id: node.id,
+            nodes: nodes.clone(),
+            listen_addr_api: "127.0.0.1".into(),
+            listen_addr_raft: "127.0.0.1".into(),
+            data_dir: dir.join(node.id.to_string()).display().to_string().into(),
+            wal_sync: LogSync::Immediate,
+            secret_raft: "a secret of the benchmark".into(),
+            secret_api: "a secret of the benchmark".into(),
+            ..NodeConfig::default()
+        }));
+    }
+    let clients = starts.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?.leak();
+    loop {
+        for client in &*clients {
+            let metrics = client.metrics_db().await?;
+            let voter_count = metrics.membership_config.voter_ids().count();
+            if metrics.current_leader == Some(metrics.id) && voter_count == 3 {
+                client.execute(CREATE, Vec::new()).await?;
+                return Ok(Store::Hiqlite(client.clone()));
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
