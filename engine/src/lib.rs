@@ -45,7 +45,7 @@
 //! gridkv = { path = "../gridkv/engine", default-features = false, features = ["embedded"] }
 //! ```
 //!
-//! `embedded` is the store for one process, in 68 crates. `node` adds Redis' clients, the admin port and clusters. It runs on
+//! `embedded` is the store for one process, in 69 crates. `node` adds Redis' clients, the admin port and clusters. It runs on
 //! Linux; io_uring needs 6.1. Keys have up to 64 KiB, values by default up to 16 MiB.
 //!
 //! | in memory, on two virtual processors | takes | beside |
