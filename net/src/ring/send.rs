@@ -25,7 +25,7 @@ impl DataRing {
     ///
     /// # Panics
     ///
-    /// As that.
+    /// When an earlier send of the connection is not finished, or `bytes` is empty.
     #[must_use]
     pub fn send_now(&mut self, id: ConnectionId, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
         let connection = self.sender(id, &bytes)?;

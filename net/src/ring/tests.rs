@@ -109,13 +109,8 @@ fn bytes_go_in_and_out_in_order() {
     assert_eq!(&answer, b"good bye");
 }
 
-#[test]
-fn answer_larger_than_the_socket_buffers_arrives_whole() {
-    let mut world = World::new();
-    let (mut client, id) = world.connect();
-    let answer: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
-    let expected = answer.clone();
-    world.ring.send(id, answer);
+/// Checks that a send under way ends, and that the client gets `expected`.
+fn assert_arrives(world: &mut World, mut client: TcpStream, id: ConnectionId, expected: Vec<u8>) {
     let reader = std::thread::spawn(move || {
         let mut got = vec![0; expected.len()];
         client.read_exact(&mut got).unwrap();
@@ -127,22 +122,25 @@ fn answer_larger_than_the_socket_buffers_arrives_whole() {
 }
 
 #[test]
+fn answer_larger_than_the_socket_buffers_arrives_whole() {
+    let mut world = World::new();
+    let (client, id) = world.connect();
+    let answer: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
+    let expected = answer.clone();
+    world.ring.send(id, answer);
+    assert_arrives(&mut world, client, id, expected);
+}
+
+#[test]
 fn direct_send_reports_only_a_rest() {
     let mut world = World::new();
-    let (mut client, id) = world.connect();
+    let (client, id) = world.connect();
     assert_eq!(world.ring.send_now(id, b"short".to_vec()), Some(Vec::new()));
     assert!(!world.ring.is_sending(id));
     let long: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
     let expected = [b"short", &long[..]].concat();
     assert_eq!(world.ring.send_now(id, long), None);
-    let reader = std::thread::spawn(move || {
-        let mut got = vec![0; expected.len()];
-        client.read_exact(&mut got).unwrap();
-        assert!(got == expected, "every byte is in its place");
-        client
-    });
-    assert!(matches!(world.next(), Event::Sent(of, _) if of == id));
-    drop(reader.join().unwrap());
+    assert_arrives(&mut world, client, id, expected);
 }
 
 #[test]
