@@ -99,12 +99,8 @@ fn take_all(reader: &mut FrameReader, bytes: &[u8], count: usize) {
 fn archives(criterion: &mut Criterion) {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let values = BODY_BYTES.map(|bytes| vec![7; bytes]);
-    let mutations = values.each_ref().map(|value| Mutation {
-        key: b"key:000000000001",
-        value: Some(value),
-        version,
-        expires_at: None,
-    });
+    let mutations =
+        values.each_ref().map(|value| Mutation::new(b"key:000000000001", Some(value), version));
     let mut group = criterion.benchmark_group("frames/archive/encode");
     for (bytes, mutation) in BODY_BYTES.into_iter().zip(&mutations) {
         let mut out = mutation::encode(mutation);

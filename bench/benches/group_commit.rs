@@ -84,8 +84,7 @@ impl Shard {
         self.version += 1;
         let key = format!("key:{:012}", self.version % KEY_COUNT);
         let version = Version { timestamp: Timestamp(self.version), node: NodeId(1) };
-        let mutation =
-            Mutation { key: key.as_bytes(), value: Some(&VALUE), version, expires_at: None };
+        let mutation = Mutation::new(key.as_bytes(), Some(&VALUE), version);
         let token = common::token_of(key.as_bytes());
         loop {
             match self.store.apply(token, black_box(&mutation), NOW) {

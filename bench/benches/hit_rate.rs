@@ -116,7 +116,7 @@ impl Cache {
         }
         self.version += 1;
         let version = Version { timestamp: Timestamp(self.version), node: NodeId(1) };
-        let mutation = Mutation { key, value: Some(&VALUE), version, expires_at: None };
+        let mutation = Mutation::new(key, Some(&VALUE), version);
         self.store.apply(token, &mutation, NOW).expect("it makes room");
         false
     }

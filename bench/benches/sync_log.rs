@@ -43,8 +43,7 @@ fn main() {
 fn archive(value_bytes: usize) -> impl std::ops::Deref<Target = [u8]> + Clone {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let value = vec![7; value_bytes];
-    let mutation =
-        Mutation { key: b"key:000000000001", value: Some(&value), version, expires_at: None };
+    let mutation = Mutation::new(b"key:000000000001", Some(&value), version);
     mutation::encode(&mutation)
 }
 
@@ -107,7 +106,7 @@ fn append_while_read(criterion: &mut Criterion) {
 /// Reads entries until `is_over` is set. Returns their number.
 fn follow(reader: &SyncReader, is_over: &AtomicBool) -> u64 {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-    let mut into = mutation::encode(&Mutation { key: b"", value: None, version, expires_at: None });
+    let mut into = mutation::encode(&Mutation::new(b"", None, version));
     let (mut at, mut count) = (Sequence::FIRST, 0);
     while !is_over.load(Ordering::Relaxed) {
         match reader.read(at, &mut into) {

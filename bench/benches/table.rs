@@ -135,7 +135,7 @@ impl Filled {
         let started = Instant::now();
         for index in 0..TAGGED_KEY_COUNT {
             let key = key_of(index);
-            let mutation = Mutation { key: &key, value: Some(&VALUE), version, expires_at: None };
+            let mutation = Mutation::new(&key, Some(&VALUE), version);
             store.apply(token_of(&key), &mutation, NOW).expect("there is no bound");
         }
         let insert_nanos = started.elapsed().as_secs_f64() * 1e9 / TAGGED_KEY_COUNT as f64;
@@ -204,7 +204,7 @@ fn compare_with_the_plain_shape() {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     for index in 0..KEY_COUNT {
         let key = key(index);
-        let mutation = Mutation { key: &key, value: Some(&VALUE), version, expires_at: None };
+        let mutation = Mutation::new(&key, Some(&VALUE), version);
         table.apply(token_of(&key), &mutation, NOW).expect("there is no bound");
         plain.insert(&key);
     }

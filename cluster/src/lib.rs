@@ -7,6 +7,7 @@
 //! - [`model`]: [`NodeId`], [`MemberId`], [`Version`]
 //! - [`token`]: [`Slot`], [`Token`], [`ShardRange`]: where a key lies
 //! - [`mutation`]: [`Mutation`], the one form in which a write travels and is kept
+//! - [`hash`]: the bytes of a value with fields
 //! - [`time`]: [`Instant`] and [`WallTime`], time as values that are handed in
 //! - [`topology`]: the members, their agreement on the topology, and the placement of copies
 //! - [`wire`]: all bytes between nodes, and their version
@@ -27,6 +28,7 @@
 pub mod anti_entropy;
 #[cfg(test)]
 mod fuzz;
+pub mod hash;
 pub mod hlc;
 #[cfg(feature = "membership")]
 pub mod identity;
@@ -46,6 +48,6 @@ pub mod wire;
 
 pub use hlc::HybridClock;
 pub use model::{MemberId, NodeId, Timestamp, Version};
-pub use mutation::{Draft, Mutation};
+pub use mutation::{Draft, Mutation, ValueType};
 pub use time::{Instant, Now, WallTime};
 pub use token::{ShardId, ShardRange, Slot, Token, TokenKey};

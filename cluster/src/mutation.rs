@@ -32,6 +32,42 @@ use rkyv::util::AlignedVec;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::WallTime;
 
+/// The type of a value. Stores and replicas keep it with the bytes, which only commands look into.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ValueType {
+    /// Any bytes. Also the type of a record without a value.
+    #[default]
+    String = 0,
+    /// Fields with values: see [`Fields`](crate::hash::Fields).
+    Hash = 1,
+}
+
+impl ValueType {
+    /// The bits that every format has for the number of a type.
+    pub const BITS: u32 = 3;
+
+    /// The type with this number.
+    #[inline]
+    #[must_use]
+    pub const fn of_number(number: u64) -> Option<Self> {
+        match number {
+            0 => Some(Self::String),
+            1 => Some(Self::Hash),
+            _ => None,
+        }
+    }
+
+    /// Redis' name for it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Hash => "hash",
+        }
+    }
+}
+
 /// A key and its new value, or its deletion.
 ///
 /// Applying a mutation is a merge: it wins only over an older [`Version`], so repeats and
@@ -42,11 +78,36 @@ pub struct Mutation<'a> {
     pub key: &'a [u8],
     /// The new value; `None` deletes (a tombstone).
     pub value: Option<&'a [u8]>,
+    /// The type of the value; it is not kept without one.
+    pub value_type: ValueType,
     /// Decides between this mutation and the record that a store has.
     pub version: Version,
     /// Time at which the value expires. An expiry without a value marks a record that has expired
     /// and whose value was freed; a tombstone has no expiry.
     pub expires_at: Option<WallTime>,
+}
+
+impl<'a> Mutation<'a> {
+    /// A string that does not expire, or a deletion.
+    #[inline]
+    #[must_use]
+    pub const fn new(key: &'a [u8], value: Option<&'a [u8]>, version: Version) -> Self {
+        Self { key, value, value_type: ValueType::String, version, expires_at: None }
+    }
+
+    /// The same with this expiry.
+    #[inline]
+    #[must_use]
+    pub const fn with_expiry(self, expires_at: Option<WallTime>) -> Self {
+        Self { expires_at, ..self }
+    }
+
+    /// The number of the value's type, for formats; 0 without a value.
+    #[inline]
+    #[must_use]
+    pub const fn type_number(&self) -> u8 {
+        if self.value.is_some() { self.value_type as u8 } else { 0 }
+    }
 }
 
 /// The fixed part behind key and value. Integers are little-endian and need no alignment.
@@ -67,6 +128,8 @@ const EXPIRY_BITS: u32 = 48;
 const HAS_VALUE: u32 = 1 << 31;
 /// An expiry is present, which may be zero.
 const HAS_EXPIRY: u32 = 1 << 30;
+/// The number of the value's type stands above the key's length.
+const TYPE_MASK: u32 = ((1 << ValueType::BITS) - 1) << KEY_LEN_BITS;
 
 const _: () = assert!(ROOT_BYTES == 20);
 const _: () = assert!(align_of::<Root>() == 1);
@@ -86,15 +149,16 @@ pub type Archive = Rc<AlignedVec>;
 pub struct Draft(Archive);
 
 impl Draft {
-    /// Archives a key with a value, or without one for its deletion.
+    /// Archives a key with a string, or without one for its deletion.
     ///
     /// # Panics
     ///
     /// When the key is longer than [`KEY_LEN_MAX`].
     #[must_use]
     pub fn new(key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> Self {
-        let mutation = Mutation { key, value, version: Version::ZERO, expires_at };
-        Self(Rc::new(encode(&mutation)))
+        Self::from(Rc::new(encode(
+            &Mutation::new(key, value, Version::ZERO).with_expiry(expires_at),
+        )))
     }
 
     /// The mutation, with the version of the last stamp; [`Version::ZERO`] before the first.
@@ -152,11 +216,12 @@ pub fn encode_into<const ALIGNMENT: usize>(
     mutation: &Mutation<'_>,
     bytes: &mut AlignedVec<ALIGNMENT>,
 ) {
-    let Mutation { key, value, version, expires_at } = *mutation;
+    let Mutation { key, value, version, expires_at, .. } = *mutation;
     assert!(key.len() <= KEY_LEN_MAX);
     let key_len = u32::try_from(key.len()).expect("a key's length has 24 bits");
     let flags = if value.is_some() { HAS_VALUE } else { 0 }
-        | if expires_at.is_some() { HAS_EXPIRY } else { 0 };
+        | if expires_at.is_some() { HAS_EXPIRY } else { 0 }
+        | u32::from(mutation.type_number()) << KEY_LEN_BITS;
     let expiry = expires_at.map_or(0, WallTime::as_millis);
     bytes.reserve(encoded_bytes(payload_bytes(mutation)));
     bytes.extend_from_slice(key);
@@ -198,8 +263,8 @@ pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
     let expiry_and_node = root.expiry_and_node.to_native();
     let expiry = expiry_and_node & ((1 << EXPIRY_BITS) - 1);
     // Each mutation has exactly one valid archive.
-    let is_canonical = flags & !(HAS_VALUE | HAS_EXPIRY) == 0
-        && (has_value || value.is_empty())
+    let is_canonical = flags & !(HAS_VALUE | HAS_EXPIRY | TYPE_MASK) == 0
+        && (has_value || value.is_empty() && flags & TYPE_MASK == 0)
         && (has_expiry || expiry == 0);
     if !is_canonical {
         return Err(AccessError);
@@ -209,6 +274,8 @@ pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
     Ok(Mutation {
         key,
         value: has_value.then_some(value),
+        value_type: ValueType::of_number(((flags & TYPE_MASK) >> KEY_LEN_BITS).into())
+            .ok_or(AccessError)?,
         version: Version { timestamp, node },
         expires_at: has_expiry.then(|| WallTime::from_millis(expiry)),
     })
@@ -223,12 +290,13 @@ mod tests {
     proptest! {
         #[test]
         fn archive_gives_back_the_mutation(
-            key: Vec<u8>, value: Option<Vec<u8>>, timestamp: u64, node: u16,
+            key: Vec<u8>, value: Option<Vec<u8>>, timestamp: u64, node: u16, is_hash: bool,
             expires_at in proptest::option::of(0_u64..1 << 48),
         ) {
             let mutation = Mutation {
                 key: &key,
                 value: value.as_deref(),
+                value_type: if is_hash && value.is_some() { ValueType::Hash } else { ValueType::String },
                 version: Version { timestamp: Timestamp(timestamp), node: NodeId(node) },
                 expires_at: expires_at.map(WallTime::from_millis),
             };
@@ -252,7 +320,7 @@ mod tests {
             let mut kept = Vec::new();
             for (timestamp, node) in tries {
                 let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-                let mutation = Mutation { key: &key, value: value.as_deref(), version, expires_at };
+                let mutation = Mutation::new(&key, value.as_deref(), version).with_expiry(expires_at);
                 kept.push((draft.stamp(version), encode(&mutation)));
             }
             for (stamped, encoded) in kept {
@@ -270,9 +338,7 @@ mod tests {
 
         #[test]
         fn damaged_archive_never_panics(at: usize, bit in 0..8) {
-            let mutation = Mutation {
-                key: b"key", value: Some(b"value"), version: Version::ZERO, expires_at: None,
-            };
+            let mutation = Mutation::new(b"key", Some(b"value"), Version::ZERO);
             let mut bytes = encode(&mutation);
             let at = at % bytes.len();
             bytes[at] ^= 1_u8 << bit;

@@ -406,7 +406,9 @@ fn start_item(
 fn run_item(shard: &mut Shard, item: &Item) -> ItemResult {
     let key = Key { bytes: &item.key, token: item.token };
     Ok(match &item.operation {
-        Operation::Get => BatchResult::Value(shard.read(key)?.map(|record| record.value.to_vec())),
+        Operation::Get => {
+            BatchResult::Value(shard.read_if_string(key)?.map(|record| record.value.to_vec()))
+        }
         Operation::Set(value) => {
             shard.write(key, value, None)?;
             BatchResult::Done

@@ -56,8 +56,8 @@ impl Blocking {
         Self { limit: Some(limit), ..self.clone() }
     }
 
-    /// Blocks until a call of this engine has ended, such as one of a [`Keyspace`](crate::Keyspace) or a
-    /// [`Typed`](crate::Typed).
+    /// Blocks until a call of this engine has ended, such as [`Handle::publish`], or one of a
+    /// [`HashHandle`](crate::HashHandle), a [`Keyspace`](crate::Keyspace) or a [`Typed`](crate::Typed).
     ///
     /// # Errors
     ///
@@ -466,7 +466,7 @@ impl Blocking {
 }
 
 /// Runs a future on this thread for at most `limit`; `None` when it was not ready by then.
-fn block_within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) fn block_within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let (parker, unparker) = parking::pair();
     let waker = Waker::from(unparker);
     let mut context = Context::from_waker(&waker);

@@ -3,6 +3,7 @@
 //! Each shard keeps its latest changes in a ring without locks ([`gridkv_storage::changes`]), from which any number of
 //! followers read on their own threads. A core with new changes notifies the followers once a turn.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::str::FromStr;
@@ -13,8 +14,10 @@ use std::task::{Context, Poll, ready};
 use event_listener::{Event, EventListener};
 use futures_lite::Stream;
 use futures_lite::future::block_on;
-use gridkv_cluster::{Mutation, Version, WallTime};
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 use gridkv_core::error::Error;
+use gridkv_core::shard::FieldMap;
 use gridkv_storage::changes::{ChangeLog, ChangeReader, Seen, change_log};
 use gridkv_storage::sync_log::Sequence;
 use rkyv::util::AlignedVec;
@@ -97,6 +100,19 @@ pub enum Change {
         /// The version that wrote it.
         version: Version,
         /// When the key expires. No change is reported at that time.
+        expires_at: Option<WallTime>,
+    },
+    /// A hash was made or changed.
+    Hash {
+        /// The key.
+        key: Vec<u8>,
+        /// All its fields after the change.
+        fields: FieldMap,
+        /// When some of them expire. No change is reported at that time.
+        field_expiries: BTreeMap<Vec<u8>, WallTime>,
+        /// The version that wrote it.
+        version: Version,
+        /// When the key expires.
         expires_at: Option<WallTime>,
     },
     /// A key was deleted.
@@ -283,7 +299,26 @@ impl Changes {
     /// The next change, if there is one already.
     pub fn try_next(&mut self) -> Option<Change> {
         self.find(|found| match found {
-            FollowedItem::Changed(Mutation { key, value, version, expires_at }) => {
+            FollowedItem::Changed(Mutation {
+                key,
+                value: Some(value),
+                value_type: ValueType::Hash,
+                version,
+                expires_at,
+            }) => {
+                let hash = Fields::of(value);
+                let live = || hash.live(version.timestamp.wall());
+                Change::Hash {
+                    key: key.to_vec(),
+                    fields: live().map(|it| (it.name.to_vec(), it.value.to_vec())).collect(),
+                    field_expiries: live()
+                        .filter_map(|it| Some((it.name.to_vec(), it.expires_at?)))
+                        .collect(),
+                    version,
+                    expires_at: hash.key_expiry(expires_at),
+                }
+            }
+            FollowedItem::Changed(Mutation { key, value, version, expires_at, .. }) => {
                 let key = key.to_vec();
                 match value.map(<[u8]>::to_vec) {
                     Some(value) => Change::Set { key, value, version, expires_at },

@@ -15,6 +15,8 @@ macro_rules! links {
 [limits]: crate::guide::consistency#what-is-not-promised
 [gossip]: crate::guide::gossip
 [clients]: crate::guide::clients#transactions-scripts-notifications
+[hashes]: crate::guide::hashes
+[messages]: crate::guide::messages
 [operate]: crate::guide::operate#watching-it
 [durability]: crate::guide::operate#durability
 [backups]: crate::guide::operate#backups
@@ -31,6 +33,9 @@ macro_rules! links {
 [`Error::outcome`]: crate::Error::outcome
 [`Handle::with_consistency`]: crate::Handle::with_consistency
 [`Handle::compare_and_set`]: crate::Handle::compare_and_set
+[`Handle::hash`]: crate::Handle::hash
+[`Handle::publish`]: crate::Handle::publish
+[`Handle::subscribe`]: crate::Handle::subscribe
 [`Handle::run_on`]: crate::Handle::run_on
 [`Handle::spawn_on`]: crate::Handle::spawn_on
 [`Handle::transaction`]: crate::Handle::transaction
@@ -59,6 +64,7 @@ macro_rules! links {
 [`check`]: gridkv_storage::contract::check
 [file]: gridkv_storage::file
 [doorbell]: gridkv_net::ring::Doorbell
+[curve]: ../../../../../bench/RESULTS.md#hashes-and-messages
 [starts]: ../../../../../bench/RESULTS.md#storage
 [three]: ../../../../../bench/RESULTS.md#clusters
 [healing]: ../../../../../bench/RESULTS.md#clusters
@@ -116,6 +122,8 @@ chapters! {
     backends "../docs/backends.md"
     transports "../docs/transports.md"
     clients "../docs/clients.md"
+    hashes "../docs/hashes.md"
+    messages "../docs/messages.md"
     operate "../docs/operate.md"
     cluster "../docs/cluster.md"
     security "../docs/security.md"

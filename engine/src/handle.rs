@@ -4,6 +4,7 @@
 //! a one-shot channel, so the future works under any executor. If the future of a write is dropped,
 //! the write may or may not take effect.
 
+pub(crate) mod hashes;
 mod reads;
 mod work;
 

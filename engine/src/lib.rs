@@ -31,6 +31,8 @@
 //! | keep keys apart, and drop them at once | [`Handle::keyspace`], [`Handle::drop_keyspace`] |
 //! | use it as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
 //! | walk over keys | [`Handle::keys`], [`Handle::scan`] |
+//! | keep fields under one key | [`Handle::hash`], [`Shard::hash`] |
+//! | send messages, also to other nodes | [`Handle::publish`], [`Handle::subscribe`] |
 //! | follow changes | [`Handle::changes`], [`Builder::change_log`] |
 //! | observe its state | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
 //! | be a node of a cluster | [`Builder::cluster`], [`Builder::join`], [`Handle::with_consistency`] |
@@ -104,6 +106,7 @@ mod metrics;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
+mod pubsub;
 mod spin;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
@@ -139,7 +142,7 @@ pub use gridkv_cluster::replication::Why as NotAppliedReason;
 pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
 pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{
-    Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+    Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
 #[cfg(feature = "node")]
@@ -163,10 +166,12 @@ pub use crate::config::{
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
+pub use crate::handle::hashes::HashHandle;
 pub use crate::health::{ClusterMember, Health, HealthVerdict};
 pub use crate::keyspaces::{Keyspace, KeyspaceEntries};
 pub use crate::local::{JoinHandle, Local};
 pub use crate::local_core::LocalCore;
+pub use crate::pubsub::{Message, Subscription};
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::ReloadReport;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};
@@ -175,7 +180,8 @@ pub use crate::value::ValueGuard;
 pub use crate::walk::{BlockingKeys, Entries, Keys, ScanPage};
 pub use gridkv_core::error::{Error, Outcome};
 pub use gridkv_core::shard::{
-    Condition, Current, Expiry, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, Update, Versioned,
+    Condition, Current, Expiry, FieldMap, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, ShardHash,
+    Update, Versioned,
 };
 pub use gridkv_core::walk::Cursor;
 

@@ -40,6 +40,9 @@ impl Totals {
                 all.log.get_or_insert_with(LogStats::default).add(stats);
             }
             all.client_count += core.client_count;
+            all.subscriber_count += core.subscriber_count;
+            all.tracking_counts =
+                std::array::from_fn(|at| all.tracking_counts[at] + core.tracking_counts[at]);
             all.client_bytes += core.client_bytes;
             all.waiting_bytes += core.waiting_bytes;
             all.copied_bytes += core.copied_bytes;
@@ -123,7 +126,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     let mut out = String::new();
     let store = &totals.all.store;
     let uptime = handle.node().started_at.elapsed().as_secs_f64();
-    let gauges: [(&str, &str, u64); 12] = [
+    let gauges: [(&str, &str, u64); 14] = [
         ("keys", "Live keys.", store.key_count),
         ("keys_expiring", "Live keys with an expiry.", store.expiring_key_count),
         (
@@ -136,6 +139,8 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
         ("used_memory_bytes", "Memory accounted for.", totals.used_bytes()),
         ("resident_memory_bytes", "Resident set of the process.", resident_bytes()),
         ("clients", "Connected clients.", totals.all.client_count),
+        ("subscribed_clients", "Clients with subscriptions.", totals.all.subscriber_count as u64),
+        ("tracking_clients", "Clients with near caches.", totals.all.tracking_counts[0] as u64),
         ("client_memory_bytes", "Memory of clients' buffers.", totals.all.client_bytes),
         ("waiting_bytes", "Requests that wait for something.", totals.all.waiting_bytes),
         ("unread_bytes", "Replies that clients have not taken.", totals.all.unread_bytes),

@@ -23,6 +23,8 @@ use gridkv_storage::read_index::IndexReader;
 use crate::changes::Followed;
 use crate::closure::OnRemoval;
 #[cfg(feature = "node")]
+use crate::cluster::control::CONTROL_CORE;
+#[cfg(feature = "node")]
 use crate::cluster::reports::Reports;
 #[cfg(feature = "node")]
 use crate::cluster::start::ClusterNode;
@@ -38,6 +40,7 @@ use crate::listen::ClientListener;
 use crate::loads::Loads;
 use crate::runtime::fork::Process;
 use crate::runtime::mailbox::Port;
+use crate::runtime::routing::PubSub;
 #[cfg(feature = "node")]
 use crate::server::commands::Handler;
 #[cfg(feature = "node")]
@@ -96,6 +99,7 @@ pub(crate) struct Node {
     pub(crate) followed: Option<Followed>,
     /// By shard; empty without `shared_reads`.
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
+    pub(crate) pubsub: PubSub,
     pub(crate) on_removal: Option<OnRemoval>,
     pub(crate) loads: Loads,
     pub(crate) keyspaces: Keyspaces,
@@ -133,6 +137,16 @@ impl Node {
 
     pub(crate) fn replication(&self) -> Option<ReplicationSetup> {
         self.is_replicated().then(|| ClusterNode::replication(&self.config.cluster))
+    }
+
+    /// Wakes the core that tells other nodes of new subscriptions.
+    pub(crate) fn announce_interest(&self) {
+        self.ports[CONTROL_CORE].bell().ring();
+    }
+
+    /// Whether a client of this node or another can have a near cache.
+    pub(crate) const fn may_have_near_caches(&self) -> bool {
+        self.is_replicated() || !self.client_listeners.is_empty()
     }
 
     /// Makes the node stop after it has left its cluster.

@@ -9,7 +9,7 @@ use gridkv_core::replication::ReplicationSetup;
 use crate::error::{OpenError, wrong};
 use crate::handle::Handle;
 use crate::node::Node;
-use crate::runtime::{CoreState, Runtime};
+use crate::runtime::Runtime;
 
 const NEEDS_NODE: &str = "needs the feature `node` of the crate gridkv";
 
@@ -31,18 +31,18 @@ impl Admin {
 }
 
 impl Node {
+    pub(crate) const fn announce_interest(&self) {}
+
+    pub(crate) const fn may_have_near_caches(&self) -> bool {
+        false
+    }
+
     pub(crate) const fn is_replicated(&self) -> bool {
         false
     }
 
     pub(crate) const fn replication(&self) -> Option<ReplicationSetup> {
         None
-    }
-}
-
-impl CoreState {
-    pub(crate) const fn has_more_for_subscribers(&self) -> bool {
-        false
     }
 }
 

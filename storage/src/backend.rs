@@ -18,6 +18,7 @@
 
 mod eviction;
 mod observer;
+mod record;
 mod stats;
 
 use std::path::PathBuf;
@@ -31,6 +32,7 @@ use crate::disk::{IoPort, SharedRoom, SyncMethod};
 
 pub use self::eviction::Eviction;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
+pub use self::record::{Patch, Record};
 pub use self::stats::{LogStats, Stats};
 
 /// The state that a deleted or expired record leaves.
@@ -82,17 +84,6 @@ pub struct DiskOptions {
     pub scrub_interval: Duration,
     /// What the logs of all shards on the disk share.
     pub room: SharedRoom,
-}
-
-/// The record of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record<'a> {
-    /// The value.
-    pub value: &'a [u8],
-    /// The version of the mutation that wrote it.
-    pub version: Version,
-    /// Time at which the record expires.
-    pub expires_at: Option<WallTime>,
 }
 
 /// The answer to a lookup.
@@ -325,6 +316,19 @@ pub trait Records {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error>;
+
+    /// Changes the live value of a key without copying it; type and expiry stay. Counts as a use. Returns the new record.
+    /// After `None` nothing has changed, and the caller applies a mutation: a store with a log always needs that.
+    fn patch(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        patch: Patch<'_>,
+        now: WallTime,
+    ) -> Option<Record<'_>> {
+        let _ = (token, key, patch, now);
+        None
+    }
 
     /// Checks that [`Records::apply_all`] can apply several mutations now. They are of different
     /// keys, each newer than all records of the store, and in the order of their versions.
@@ -660,12 +664,12 @@ pub mod parts {
     pub use std::time::Duration;
 
     pub use gridkv_cluster::anti_entropy::Stretch;
-    pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
+    pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, ValueType, Version, WallTime};
 
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-        Lookup, Observer, ReadError, Records, Replicable, Reporting, Stats, Step, Ticket,
-        ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
+        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Stats, Step,
+        Ticket, ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
         ambassador_impl_Replicable,
     };
     // Also where something else has the name.

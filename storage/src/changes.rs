@@ -68,7 +68,7 @@ impl ChangeLog {
 
     /// Appends the removal of everything up to a version.
     pub fn push_cleared(&mut self, through: Version) {
-        let nothing = Mutation { key: &[], value: None, version: through, expires_at: None };
+        let nothing = Mutation::new(&[], None, through);
         self.push_as(CLEARED, &nothing);
     }
 
@@ -138,11 +138,9 @@ mod tests {
     fn followers_see_what_no_crash_can_take_back() {
         let (mut log, reader) = change_log(0);
         let mut buffer = AlignedVec::new();
-        let set = |timestamp| Mutation {
-            key: b"key",
-            value: Some(b"value"),
-            version: version(timestamp),
-            expires_at: Some(WallTime::from_millis(9)),
+        let set = |timestamp| {
+            Mutation::new(b"key", Some(b"value"), version(timestamp))
+                .with_expiry(Some(WallTime::from_millis(9)))
         };
         let first = reader.next();
         assert!(!log.settle(LogPosition(1), LogPosition(0)), "there is nothing");
@@ -168,7 +166,7 @@ mod tests {
         let (first, value) = (reader.next(), [7; 1_000]);
         for timestamp in 1..=1_000 {
             let (version, value) = (version(timestamp), Some(&value[..]));
-            log.push(&Mutation { key: b"key", value, version, expires_at: None });
+            log.push(&Mutation::new(b"key", value, version));
         }
         log.settle(LogPosition(0), LogPosition(0));
         let mut buffer = AlignedVec::new();

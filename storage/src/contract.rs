@@ -11,12 +11,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use gridkv_cluster::{
-    Instant, Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+    Instant, Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, KeyRange, Lookup, OnDisk, Options, Record, Step,
-    Storage, Ticket, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, KeyRange, Lookup, OnDisk, Options, Patch, Record,
+    Step, Storage, Ticket, Tombstones,
 };
 
 /// Opens an empty store.
@@ -29,6 +29,8 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 pub fn check(open: Open<'_>) {
     a_written_value_is_found_with_its_version(open);
     the_larger_version_wins(open);
+    a_record_keeps_its_type(open);
+    a_patch_is_whole_or_declined(open);
     mutations_converge_in_any_order_and_repetition(open);
     a_deleted_key_is_absent_and_stays_so(open);
     what_was_dropped_does_not_come_back(open);
@@ -86,11 +88,11 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 const fn set<'a>(key: &'a [u8], value: &'a [u8], number: u64) -> Mutation<'a> {
-    Mutation { key, value: Some(value), version: version(number), expires_at: None }
+    Mutation::new(key, Some(value), version(number))
 }
 
 const fn delete(key: &[u8], number: u64) -> Mutation<'_> {
-    Mutation { key, value: None, version: version(number), expires_at: None }
+    Mutation::new(key, None, version(number))
 }
 
 fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>, now: WallTime) -> Applied {
@@ -119,6 +121,35 @@ pub fn try_apply(
                 return result;
             }
         }
+    }
+}
+
+fn a_record_keeps_its_type(open: Open<'_>) {
+    let mut store = open(&options(Tombstones::Keep));
+    for (number, value_type) in (1..).zip([ValueType::Hash, ValueType::String, ValueType::Hash]) {
+        apply(&mut *store, &Mutation { value_type, ..set(b"k", b"same", number) }, START);
+        bring_in(&mut *store, b"k");
+        let found = store.get(token_of(b"k"), b"k", START);
+        assert!(matches!(found, Lookup::Found(it) if it.value_type == value_type), "{found:?}");
+    }
+}
+
+fn a_patch_is_whole_or_declined(open: Open<'_>) {
+    let mut store = open(&options(Tombstones::Drop));
+    let (mut value, expires_at) = (vec![0; 20], Some(START + Duration::from_secs(9)));
+    let first = Mutation { value_type: ValueType::Hash, expires_at, ..set(b"k", &value, 1) };
+    apply(&mut *store, &first, START);
+    let mut last = version(1);
+    for (number, value_len) in (2_u8..).zip([20, 21, 19, 5_000, 1, 300]) {
+        let change = |bytes: &mut [u8]| bytes[..value_len].fill(number);
+        let patch = Patch { version: version(number.into()), value_len, apply: &change };
+        if store.patch(token_of(b"k"), b"k", patch, START).is_some() {
+            (value, last) = (vec![number; value_len], patch.version);
+        }
+        bring_in(&mut *store, b"k");
+        let expected =
+            Record { value: &value, value_type: ValueType::Hash, version: last, expires_at };
+        assert_eq!(store.get(token_of(b"k"), b"k", START), Lookup::Found(expected));
     }
 }
 
@@ -260,7 +291,8 @@ pub fn a_written_value_is_found_with_its_version(open: Open<'_>) {
     for (key, value) in [(&b"a"[..], &b"1"[..]), (b"", b""), (&[0; 500], &[0xff; 100_000])] {
         assert_eq!(get(&mut *store, key, START), Lookup::Absent);
         assert_eq!(apply(&mut *store, &set(key, value, 7), START), WON_NEW);
-        let record = Record { value, version: version(7), expires_at: None };
+        let record =
+            Record { value, version: version(7), expires_at: None, value_type: ValueType::String };
         assert_eq!(store.get(token_of(key), key, START), Lookup::Found(record));
         assert_eq!(store.peek(token_of(key), key, START), Lookup::Found(record));
     }
@@ -364,7 +396,12 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
         apply(&mut *store, &mortal, START);
         assert_eq!(store.stats().expiring_key_count, 1);
         assert_eq!(store.stats().expiry_sum_ms, u128::from(expires_at.as_millis()));
-        let record = Record { value: b"v", version: version(1), expires_at: Some(expires_at) };
+        let record = Record {
+            value: b"v",
+            version: version(1),
+            expires_at: Some(expires_at),
+            value_type: ValueType::String,
+        };
         assert_eq!(store.get(token, b"k", before), Lookup::Found(record));
         assert_eq!(store.peek(token, b"k", expires_at), Lookup::Absent);
         assert!(walked(&mut *store, 10, expires_at).is_empty());

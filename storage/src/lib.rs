@@ -49,7 +49,7 @@ mod table;
 
 pub use backend::{
     Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, KeyRange, Keyspace, Log,
-    LogPosition, LogStats, Lookup, Observer, OnDisk, Options, ReadError, Record, Records,
+    LogPosition, LogStats, Lookup, Observer, OnDisk, Options, Patch, ReadError, Record, Records,
     RemovalCause, Replicable, Reporting, Stats, Step, Storage, StoreEvent, Ticket, Tombstones,
 };
 #[cfg(feature = "memory")]

@@ -28,6 +28,7 @@ WORDS = {
     "number": ["0", "1", "-1", "2", "-2", "7", "100", "-100", "255", str(2**31), str(2**63 - 1), str(-(2**63))],
     "index": ["0", "1", "2", "3", "7", "8", "13", "100", "-1", "-2", "-9", "-100"],
     "float": ["0", "1", "-1.5", "0.25", "1e3", ".5", "5.", "+2", "inf", "nan", "-0"],
+    "field": ["f", "g", "h", "", "f" * 70],
     "bit": ["0", "1"],
     "type": ["u1", "i1", "u4", "i5", "u8", "i8", "i16", "u63", "i64", "u64"],
     "offset": ["0", "3", "8", "61", "#0", "#2"],
@@ -73,6 +74,21 @@ FORMS = f"""
     BITOP (AND|OR|XOR|NOT) key key [key] [key]
     BITFIELD key [{FIELD}] [{FIELD}] [{FIELD}]
     BITFIELD_RO key [GET type offset] [{FIELD}]
+    (HSET|HMSET) key field value [field value] [field value]
+    HSET key field value [field value]
+    HSETNX key field value
+    (HGET|HEXISTS|HSTRLEN) key field
+    (HMGET|HDEL) key field [field] [field]
+    (HGETALL|HKEYS|HVALS|HLEN) key
+    HINCRBY key field number
+    HINCRBYFLOAT key field float
+    HRANDFIELD key (0|100)
+    HSCAN key 0 COUNT 100 [MATCH pattern] [NOVALUES]
+    (HEXPIRE key ttl|HPEXPIRE key ttl|HEXPIREAT key at|HPEXPIREAT key ms) [NX|XX|GT|LT] FIELDS (1|2 field) field
+    (HTTL|HPTTL|HEXPIRETIME|HPEXPIRETIME|HPERSIST|HGETDEL) key FIELDS (1|2 field) field
+    HGETEX key [{EXPIRY}|PERSIST] FIELDS (1|2 field) field
+    HSETEX key [NX|XX] [FNX|FXX] [{EXPIRY}|KEEPTTL] FIELDS (1|2 field value) field value
+    (PUBLISH key value|SPUBLISH key value|PUBSUB NUMSUB key|PUBSUB CHANNELS pattern|PUBSUB NUMPAT)
     EVAL script 1 key value
     (KEYS pattern|DBSIZE|ECHO value|PING|SELECT 0|FLUSHDB)
     (WATCH key|UNWATCH|EXEC|DISCARD)
@@ -88,12 +104,12 @@ Difference = collections.namedtuple("Difference", "words ours theirs before valk
 
 def is_refusal(reply):
     """True for an error about the words of a command."""
-    return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|arguments|range|size)", reply)
+    return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|argument|range|size|fields|string values)", reply)
 
 
 def is_far(words):
     """True when a command names a time after the year 10889."""
-    bound = 2**48 // (1 if words[0][0] == "P" or {"PX", "PXAT"} & set(words) else 1000)
+    bound = 2**48 // (1 if words[0].startswith(("P", "HP")) or {"PX", "PXAT"} & set(words) else 1000)
     is_timed = "EXPIRE" in words[0] or {"EX", "PX", "EXAT", "PXAT"} & set(words)
     return is_timed and any(word.isascii() and word.isdigit() and int(word) >= bound for word in words)
 
@@ -115,6 +131,10 @@ def is_exotic(difference):
     return math.isinf(float(difference.theirs)) or any("x" in words for words in difference.before)
 
 
+def both_ways(difference):
+    return [(difference.ours, difference.theirs), (difference.theirs, difference.ours)]
+
+
 def repeats_option(words):
     return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
 
@@ -124,6 +144,18 @@ KNOWN = {
     "Both refuse the words of a command: of two mistakes each names another, or in other words.": (
         lambda it: is_refusal(it.ours) and is_refusal(it.theirs)
     ),
+    "A command has wrong words and a key of the wrong type: each names another.": (
+        lambda it: any(str(a).startswith("WRONGTYPE") and is_refusal(b) for a, b in both_ways(it))
+    ),
+    "Valkey takes any word in the place of FIELDS.": (
+        lambda it: is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL|GETEX)", it.words[0]) and it.words[2] != "FIELDS"
+    ),
+    "HSETEX refuses a wrong time here even if its condition fails.": (
+        lambda it: it.words[0] == "HSETEX" and is_refusal(it.ours) and it.theirs == 0
+    ),
+    "An unknown subcommand is queued here, and fails when it runs.": (
+        lambda it: it.ours == "+QUEUED" and str(it.theirs).startswith("ERR unknown subcommand")
+    ),
     "An expiry has 48 bits here: later ones become the year 10889.": (
         lambda it: re.search("TTL|EXPIRE", it.words[0]) and any(is_far(words) for words in it.before)
     ),
@@ -131,7 +163,7 @@ KNOWN = {
         lambda it: is_refusal(it.ours) and repeats_option(it.words)
     ),
     "INCRBYFLOAT counts with 28 decimal digits here, and with 64 binary ones there.": (
-        lambda it: it.words[0] == "INCRBYFLOAT"
+        lambda it: it.words[0].endswith("INCRBYFLOAT")
         and type(it.ours) is type(it.theirs) is bytes
         and math.isclose(float(it.ours), float(it.theirs), rel_tol=1e-15, abs_tol=1e-15)
     ),
@@ -186,7 +218,7 @@ def draw_command(rng):
         words[at : at + rng.randint(0, 1)] = rng.sample(STRANGE, rng.randint(0, 1))
     # A number that has slipped behind one of these would be a time that passes during the case.
     timed = [after for word, after in zip(words, words[1:]) if word in ("EX", "PX")]
-    timed += words[2:3] if words[0] in ("SETEX", "PSETEX") else []
+    timed += words[2:3] if words[0] in ("SETEX", "PSETEX", "HEXPIRE", "HPEXPIRE") else []
     return draw_command(rng) if any(re.fullmatch("[1-9][0-9]{0,4}", it) for it in timed) else words
 
 
@@ -197,7 +229,7 @@ def draw_case(rng):
             case += [["MULTI"], *(draw_command(rng) for _ in range(rng.randint(0, 4))), ["EXEC"]]
         else:
             case.append(draw_command(rng))
-    return case + [[name, key] for key in KEYS for name in ("GET", "PTTL")]
+    return case + [[name, key] for key in KEYS for name in ("GET", "HGETALL", "PTTL")]
 
 
 class Server:
@@ -237,8 +269,22 @@ class Server:
 
 def are_same(words, ours, theirs, seconds):
     """Compares two replies that were given up to `seconds` apart."""
-    if words[0] == "KEYS" and type(ours) is type(theirs) is list:
-        return sorted(ours) == sorted(theirs)
+    if type(ours) is type(theirs) is list and len(ours) == len(theirs):
+        if words[0] == "HSCAN":
+            return ours[0] == theirs[0] and are_same(["KEYS"], ours[1], theirs[1], seconds)
+        if words[0] == "HRANDFIELD" and words[2] != "100":
+            return True
+        if words[0] in ("KEYS", "HKEYS", "HVALS", "HRANDFIELD"):
+            return sorted(ours) == sorted(theirs)
+        if words[0] == "HGETALL":
+            return sorted(zip(ours[::2], ours[1::2])) == sorted(zip(theirs[::2], theirs[1::2]))
+        if words[0].endswith(("TTL", "EXPIRETIME")):
+            return all(are_same([words[0][1:]], *pair, seconds) for pair in zip(ours, theirs))
+    if words[0] == "EVAL" and type(ours) is type(theirs) is Error:
+        # Valkey adds the place in the script.
+        return theirs.startswith(ours)
+    if words[0] == "HRANDFIELD" and type(ours) is type(theirs) is bytes:
+        return True
     if words[0].endswith(("TTL", "EXPIRETIME")) and type(ours) is type(theirs) is int and min(ours, theirs) > 0:
         return abs(ours - theirs) <= math.ceil(seconds * (1000 if words[0][0] == "P" else 1)) + 1
     return ours == theirs
@@ -271,7 +317,7 @@ def find_difference(servers, case, protocol, counts):
             if reason is None:
                 return difference
             counts[reason] += 1
-            if not (is_refusal(ours) and is_refusal(theirs)):
+            if not all(is_refusal(it) or str(it).startswith("WRONGTYPE") for it in (ours, theirs)):
                 # The stores may differ from here on.
                 return None
     return None

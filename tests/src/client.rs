@@ -158,6 +158,16 @@ impl Client {
         value(&self.reply_bytes())
     }
 
+    /// The next reply or message as a [`sentence`].
+    pub fn heard(&mut self) -> String {
+        sentence(&self.reply())
+    }
+
+    /// Like [`Client::ask`], with the reply as a [`sentence`].
+    pub fn say(&mut self, line: &str) -> String {
+        sentence(&self.ask(line))
+    }
+
     /// Sends one request and returns its reply.
     pub fn call<T: AsRef<[u8]>>(&mut self, arguments: &[T]) -> Value {
         self.send(arguments);
@@ -322,5 +332,18 @@ pub fn text(value: &Value) -> String {
         }
         Value::Null => String::new(),
         other => panic!("a text, not {other:?}"),
+    }
+}
+
+/// The words of a message in either protocol, with blanks between them; those of inner arrays, too.
+#[must_use]
+pub fn sentence(value: &Value) -> String {
+    match value {
+        Value::Array(words) | Value::Push(words) => {
+            words.iter().map(sentence).collect::<Vec<_>>().join(" ")
+        }
+        Value::Integer(number) => number.to_string(),
+        Value::Null => "-".to_owned(),
+        other => text(other),
     }
 }

@@ -86,6 +86,7 @@ fn programs_in_python_work_unchanged() {
     if has_worked("python", Command::new(&python).args(install).arg(wanted)) {
         run(Command::new(&python).arg(sources("python").join("uses.py")), node());
         run_on_cluster(Command::new(&python).arg(sources("python").join("cluster.py")));
+        run_on_cluster(Command::new(&python).arg(sources("python").join("near_caches.py")));
     }
 }
 

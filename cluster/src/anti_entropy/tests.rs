@@ -72,7 +72,7 @@ fn answer(copies: &Copies, question: &Question, count: usize) -> rkyv::util::Ali
             for (token, version) in rest.by_ref().take(count) {
                 let key = token.0.to_be_bytes();
                 let (value, version) = (Some(&b"value"[..]), *version);
-                writer.push(&Mutation { key: &key, value, version, expires_at: None });
+                writer.push(&Mutation::new(&key, value, version));
             }
             writer.finish(rest.next().map(|(token, _)| *token))
         }

@@ -77,7 +77,7 @@ fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
     let expires_at =
         value.and_then(|_| source.is_rare(4).then(|| WallTime::from_millis(source.number())));
     let key = source.pick(&KEYS);
-    mutation::encode(&Mutation { key, value, version: version(source, wall), expires_at })
+    mutation::encode(&Mutation::new(key, value, version(source, wall)).with_expiry(expires_at))
 }
 
 fn asking(source: &mut Source<'_>, epoch: u64) -> Ask {

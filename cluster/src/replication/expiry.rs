@@ -66,7 +66,7 @@ pub(super) fn proposal(change: &mut Draft, ballot: Version, wall: WallTime) -> A
 }
 
 pub(super) fn tombstone(key: &[u8], version: Version) -> Archive {
-    Rc::new(mutation::encode(&Mutation { key, value: None, version, expires_at: None }))
+    Rc::new(mutation::encode(&Mutation::new(key, None, version)))
 }
 
 /// The rank of a record, which decides between two copies of a key.

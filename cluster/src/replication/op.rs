@@ -301,7 +301,7 @@ pub(super) struct Rank {
 
 /// The newest record that replicas have returned. Of equal ones only the first was kept whole.
 pub(super) fn newest(told: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
-    told.iter().rev().max_by_key(|it| it.rank)
+    told.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
 
 #[cfg(test)]

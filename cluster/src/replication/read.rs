@@ -185,7 +185,7 @@ mod tests {
     /// The answer of a replica: a version, with or without a value.
     fn told(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
-        let record = Mutation { key: b"k", value, version, expires_at: None };
+        let record = Mutation::new(b"k", value, version);
         let record = (number > 0).then(|| Rc::new(mutation::encode(&record)));
         let rank = Rank { version, has_value: value.is_some() };
         ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }

@@ -28,6 +28,7 @@ use std::time::Duration;
 use rkyv::util::AlignedVec;
 
 use super::View;
+use crate::hash::delta;
 use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
@@ -211,7 +212,8 @@ impl Replica {
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Answer, Busy> {
-        let Ask { request, kind, .. } = ask;
+        let (request, kind, is_brief) =
+            (ask.request, ask.kind.in_full(), ask.kind != ask.kind.in_full());
         if kind == AskKind::Clock {
             return Ok(Answer::plain(request, ReplyKind::Clock));
         }
@@ -219,7 +221,7 @@ impl Replica {
             let epoch = context.view.epoch();
             Answer::plain(request, ReplyKind::Refused { epoch, reason })
         };
-        if let Some(reason) = unfit(context, ask, token) {
+        if let Some(reason) = unfit(context, Ask { kind, ..ask }, token) {
             return Ok(refused(reason));
         }
         let version = match kind {
@@ -244,8 +246,13 @@ impl Replica {
                 self.write(records, request, token, mutation, is_possible)
             }
             AskKind::Repair | AskKind::Merge => self.repair(records, request, token, mutation),
-            AskKind::Accept => self.accept(records, request, token, fence, mutation),
-            AskKind::Prepare => self.prepare(records, request, token, mutation.key, version),
+            AskKind::Accept if !is_brief => self.accept(records, request, token, fence, mutation),
+            AskKind::Accept | AskKind::AcceptDelta => {
+                self.accept_delta(records, request, token, fence, mutation)
+            }
+            AskKind::Prepare | AskKind::PrepareBrief => {
+                self.prepare(records, ask, token, mutation.key, version)
+            }
             // Requests about ranges go to the owner of the store: see `comparable`. Marks go to its driver.
             AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
@@ -357,10 +364,26 @@ impl Replica {
         Ok(Answer { reply, record: None, hold: Hold::Appended })
     }
 
-    fn prepare(
+    fn accept_delta(
         &mut self,
         records: &mut impl Records,
         request: u64,
+        token: Token,
+        fence: Version,
+        mutation: &Mutation<'_>,
+    ) -> Result<Answer, Unready> {
+        let base = records.latest(token, mutation.key)?;
+        let value = base.and_then(|base| delta::apply(&base, mutation.value?));
+        probe!(value.is_some(), "delta applied");
+        probe!(value.is_none(), "delta without its base");
+        let Some(value) = value else { return Ok(Answer::plain(request, ReplyKind::BaseMissing)) };
+        self.accept(records, request, token, fence, &Mutation { value: Some(&value), ..*mutation })
+    }
+
+    fn prepare(
+        &mut self,
+        records: &mut impl Records,
+        Ask { request, kind, .. }: Ask,
         token: Token,
         key: &[u8],
         ballot: Version,
@@ -373,7 +396,10 @@ impl Replica {
         }
         let found = records.latest(token, key)?;
         let is_sure = self.is_sure(key, found.as_ref());
-        let record = found.as_ref().map(mutation::encode);
+        let is_brief =
+            kind == AskKind::PrepareBrief && found.as_ref().and_then(delta::large_hash).is_some();
+        let record = found
+            .map(|it| mutation::encode(&Mutation { value: it.value.filter(|_| !is_brief), ..it }));
         if ballot > records.promised() {
             let until = ballot.timestamp.wall() + LEASE;
             let through = Version { timestamp: Timestamp::last_of(until), node: NodeId(u16::MAX) };
@@ -381,8 +407,12 @@ impl Replica {
         }
         assert!(ballot <= records.promised(), "a promise is kept over a restart");
         self.note(key, ballot);
-        let reply = Some(Reply { request, kind: ReplyKind::Promised { is_sure } });
-        Ok(Answer { reply, record, hold: Hold::Promise })
+        let kind = if is_brief {
+            ReplyKind::PromisedBrief { is_sure }
+        } else {
+            ReplyKind::Promised { is_sure }
+        };
+        Ok(Answer { reply: Some(Reply { request, kind }), record, hold: Hold::Promise })
     }
 
     /// The version that a plain write of the key must exceed.

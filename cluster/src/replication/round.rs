@@ -10,6 +10,12 @@
 //! name their versions in a compare-and-set. So a try takes one timestamp from the clock for each
 //! of its changes, and earlier results get those just below the ballot.
 //!
+//! # Large hashes
+//!
+//! A proposer that is a replica has the record itself. So in the first try the others leave out the value of a large
+//! hash; if one of them has a newer version than the proposer's own, the next try asks for all of it. The proposal
+//! travels as a [delta](crate::hash::delta), and whole to a replica that says that it lacks the base.
+//!
 //! # When the replicas change
 //!
 //! A majority refers to the present replicas of the key. When these change, the present try ends,
@@ -60,6 +66,8 @@ pub(super) enum RoundProgress {
     Pending,
     /// A majority has promised: compute the changes from this record.
     Compute(Option<Archive>, Version),
+    /// A majority has promised, and the value of the newest record was left out.
+    LacksValue,
     /// Propose the record of an earlier try again, unchanged.
     Adopt(Archive),
     /// A majority has accepted.
@@ -84,6 +92,8 @@ pub(super) struct Round {
     pub(super) tries: u32,
     /// The replicas of the key have changed while the driver computes the new value.
     pub(super) is_moved: bool,
+    /// The first phase waits for nothing but the value of the newest record.
+    pub(super) lacks_value: bool,
     told: SmallVec<[ReplicaCopy; 5]>,
     /// The proposed record, in the second phase.
     pub(super) proposed: Option<Archive>,
@@ -107,6 +117,7 @@ impl Round {
             attempt: 0,
             tries: 0,
             is_moved: false,
+            lacks_value: false,
             told: SmallVec::new(),
             proposed: None,
             uncertain: SmallVec::new(),
@@ -126,6 +137,7 @@ impl Round {
         self.told.clear();
         self.proposed = None;
         self.is_moved = false;
+        self.lacks_value = false;
         self.phase = Phase::Preparing;
     }
 
@@ -146,7 +158,13 @@ impl Round {
 
     /// True when a record of this rank may be the newest, so that it has to be kept.
     pub(super) fn wants(&self, rank: Rank) -> bool {
-        newest(&self.told).is_none_or(|newest| newest.rank < rank)
+        newest(&self.told)
+            .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
+    }
+
+    /// The record from which the changes of this try begin.
+    pub(super) fn base_record(&self) -> Option<&Archive> {
+        newest(&self.told)?.record.as_ref()
     }
 
     /// Takes the promise of a replica, with its record.
@@ -162,6 +180,10 @@ impl Round {
         }
         assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
         let newest = newest(&self.told).expect("at least one is needed").clone();
+        self.lacks_value = newest.rank.has_value && newest.record.is_none();
+        if self.lacks_value {
+            return RoundProgress::LacksValue;
+        }
         if self.uncertain.is_empty() {
             self.base = newest.rank.version;
             if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
@@ -286,7 +308,7 @@ mod tests {
 
     fn archive(value: &[u8], number: u64) -> Archive {
         let version = version(number);
-        let record = Mutation { key: b"k", value: Some(value), version, expires_at: None };
+        let record = Mutation::new(b"k", Some(value), version);
         Rc::new(mutation::encode(&record))
     }
 
@@ -333,6 +355,7 @@ mod tests {
     fn says(progress: &RoundProgress) -> String {
         let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
         match progress {
+            RoundProgress::LacksValue => "lacks value".into(),
             RoundProgress::Pending => "pending".into(),
             RoundProgress::Compute(record, version) => {
                 let of = record.as_ref().map_or(0, |record| value(record)[0]);

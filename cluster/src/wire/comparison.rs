@@ -153,12 +153,7 @@ const WRITTEN: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
 
 fn encode(first: Token, value: &[u8]) -> AlignedVec {
     let key = first.0.to_be_bytes();
-    mutation::encode(&Mutation {
-        key: &key,
-        value: Some(value),
-        version: WRITTEN,
-        expires_at: None,
-    })
+    mutation::encode(&Mutation::new(&key, Some(value), WRITTEN))
 }
 
 /// Builds an answer.
@@ -355,7 +350,7 @@ mod tests {
             assert_eq!(ComparisonAnswer::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
         }
         let mut writer = AnswerWriter::records(&versions(2));
-        let record = |key| Mutation { key, value: Some(b"v"), version: WRITTEN, expires_at: None };
+        let record = |key| Mutation::new(key, Some(b"v"), WRITTEN);
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
         let bytes = writer.finish(Some(Token(9)));
@@ -375,7 +370,7 @@ mod tests {
         fn arbitrary_bytes_are_read_without_a_panic(key: Vec<u8>, value: Vec<u8>, kind in 0_u8..5) {
             let value: Vec<u8> = std::iter::once(kind).chain(value).collect();
             let mutation =
-                Mutation { key: &key, value: Some(&value), version: WRITTEN, expires_at: None };
+                Mutation::new(&key, Some(&value), WRITTEN);
             drop(Question::decode(&mutation));
             if let Ok(ComparisonAnswer::Records(records)) = ComparisonAnswer::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());

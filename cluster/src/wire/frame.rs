@@ -57,6 +57,8 @@ pub enum Kind {
     Exchange = 4,
     /// A command for another node, or its answer.
     Command = 5,
+    /// Messages for subscribers, and what they need.
+    PubSub = 6,
 }
 
 /// The check of the frames in one direction.
@@ -312,6 +314,7 @@ const fn kind_of(byte: u8) -> Option<Kind> {
         3 => Kind::Agreement,
         4 => Kind::Exchange,
         5 => Kind::Command,
+        6 => Kind::PubSub,
         _ => return None,
     })
 }

@@ -106,6 +106,22 @@ pub enum AskKind {
     ReadWatermark,
     /// Compare the copies of a range. The mutation is a [`Question`](super::comparison::Question).
     Compare,
+    /// As [`AskKind::Prepare`], from a node that has a copy itself: the value of a large hash is not returned.
+    PrepareBrief,
+    /// As [`AskKind::Accept`], with a [delta](crate::hash::delta) in place of the value.
+    AcceptDelta,
+}
+
+impl AskKind {
+    /// The request for which a brief one stands; any other one itself.
+    #[must_use]
+    pub const fn in_full(self) -> Self {
+        match self {
+            Self::PrepareBrief => Self::Prepare,
+            Self::AcceptDelta => Self::Accept,
+            other => other,
+        }
+    }
 }
 
 /// A replica's reply to a request.
@@ -163,6 +179,13 @@ pub enum ReplyKind {
         /// True when the replica surely has every write that it has acknowledged in the range.
         is_whole: bool,
     },
+    /// As [`ReplyKind::Promised`], but the record has a value that was left out.
+    PromisedBrief {
+        /// As for [`ReplyKind::Found`].
+        is_sure: bool,
+    },
+    /// The replica has another version than the one from which the delta leads. Nothing was accepted.
+    BaseMissing,
 }
 
 /// A message without its mutation.
@@ -273,6 +296,7 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
 fn tells_what_can_be(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
     match (kind, record) {
         (ReplyKind::Found { is_sure } | ReplyKind::Promised { is_sure }, None) => is_sure,
+        (ReplyKind::PromisedBrief { .. }, None) => false,
         (_, Some(record)) => record.version > Version::ZERO,
         (_, None) => true,
     }
@@ -282,7 +306,7 @@ fn tells_what_can_be(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
 /// ignores it.
 #[must_use]
 pub fn encode_key(key: &[u8], version: Version) -> AlignedVec {
-    mutation::encode(&Mutation { key, value: None, version, expires_at: None })
+    mutation::encode(&Mutation::new(key, None, version))
 }
 
 #[cfg(test)]
@@ -311,6 +335,8 @@ mod tests {
             AskKind::Mark,
             AskKind::ReadWatermark,
             AskKind::Compare,
+            AskKind::PrepareBrief,
+            AskKind::AcceptDelta,
         ];
         let asks = kinds.map(|kind| Head::Ask(Ask { request, epoch, kind }));
         let kinds = [
@@ -323,6 +349,8 @@ mod tests {
             ReplyKind::Clock,
             ReplyKind::Recalled { mark: Stamp(8, 3) },
             ReplyKind::Compared { is_whole: true },
+            ReplyKind::PromisedBrief { is_sure: true },
+            ReplyKind::BaseMissing,
         ];
         let replies = kinds.map(|kind| Head::Reply(Reply { request, kind }));
         asks.into_iter().chain(replies).collect()
@@ -332,7 +360,7 @@ mod tests {
     fn frame_of_messages_comes_back_in_order() {
         let version = Version { timestamp: Timestamp(77), node: NodeId(3) };
         let value = Some(&b"some value"[..]);
-        let mutation = Mutation { key: b"key", value, version, expires_at: None };
+        let mutation = Mutation::new(b"key", value, version);
         let (mut body, mut expected) = (Vec::new(), Vec::new());
         for (number, head) in heads().into_iter().enumerate() {
             match head {

@@ -14,6 +14,7 @@
 //! | [`comparison`] | differences between the copies of a range |
 //! | [`command`] | client commands passed to another node, and their replies |
 //! | [`call`] | calls to another node besides replication |
+//! | [`pubsub`] | messages for subscribers, who wants them, and keys that have changed |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
 //! | [`agreement`](crate::topology::agreement) | questions about the topology, and their answers |
 //! | [`swim`](crate::swim) | failure detection: exchanges, which come in frames, and datagrams |
@@ -44,11 +45,12 @@ pub mod frame;
 mod fuzz;
 pub mod message;
 pub mod preamble;
+pub mod pubsub;
 #[cfg(test)]
 mod samples;
 
 /// The latest version of the protocol between nodes that this code speaks.
-pub const VERSION: u16 = 14;
+pub const VERSION: u16 = 15;
 
 /// The oldest one that it speaks.
 pub const VERSION_MIN: u16 = 12;
@@ -62,6 +64,12 @@ pub(crate) const VERSION_LOSS: u16 = 13;
 
 /// The first version whose nodes ask each other how they are: see [`call::Call::Report`].
 pub const VERSION_REPORTS: u16 = 14;
+
+/// The first version whose nodes keep hashes, and know the brief forms of requests about them.
+pub const VERSION_HASHES: u16 = 15;
+
+/// The first version whose nodes pass messages to subscribers: see [`pubsub`].
+pub const VERSION_PUBSUB: u16 = 15;
 
 /// The bytes are malformed: the text says how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -86,7 +86,7 @@ fn answers() -> Vec<Answer> {
 
 fn asks() -> Vec<Vec<u8>> {
     let (value, expires_at) = (Some(&b"value"[..]), Some(WallTime::from_millis(5)));
-    let mutation = Mutation { key: b"key", value, version: VERSION_7, expires_at };
+    let mutation = Mutation::new(b"key", value, VERSION_7).with_expiry(expires_at);
     let mutation = mutation::encode(&mutation);
     let push = |kind| {
         let mut body = Vec::new();
@@ -104,6 +104,8 @@ fn asks() -> Vec<Vec<u8>> {
         AskKind::Mark,
         AskKind::ReadWatermark,
         AskKind::Compare,
+        AskKind::PrepareBrief,
+        AskKind::AcceptDelta,
     ];
     kinds.into_iter().map(push).collect()
 }
@@ -125,6 +127,8 @@ fn replies() -> Vec<Vec<u8>> {
         ReplyKind::Clock,
         ReplyKind::Recalled { mark: stamp() },
         ReplyKind::Compared { is_whole: true },
+        ReplyKind::PromisedBrief { is_sure: true },
+        ReplyKind::BaseMissing,
     ];
     kinds.into_iter().map(push).collect()
 }
@@ -137,7 +141,7 @@ fn comparisons() -> Vec<Vec<u8>> {
     };
     let digest = Digest { count: 2, sum: 6 };
     let mut records = AnswerWriter::records(&[(Token(5), VERSION_7)]);
-    records.push(&Mutation { key: b"key", value: None, version: VERSION_7, expires_at: None });
+    records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
         ask(Own::Digest(digest)),
         ask(Own::Versions(vec![(Token(5), VERSION_7)])),
@@ -220,6 +224,7 @@ fn samples() -> String {
         ("call", calls()),
         ("range", ranges()),
         ("report", reports()),
+        ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
     ];
     let mut text = String::new();
     for (name, all) in groups {

@@ -207,6 +207,14 @@ impl Owner {
 }
 
 impl Share {
+    /// Gives back bytes that were added.
+    pub fn subtract(&mut self, bytes: usize) {
+        for weight in std::iter::once(&mut self.all).chain(&mut self.user) {
+            weight.account.subtract(bytes);
+            weight.bytes -= bytes;
+        }
+    }
+
     /// Adds bytes, if there is room for them. Otherwise returns for whom there is none.
     pub fn add(&mut self, bytes: usize) -> Result<(), &'static str> {
         if self.all.bytes + bytes > self.limit / CONNECTION_PART {

@@ -44,6 +44,22 @@ pub fn delete(key: &[u8]) -> Words {
     words([b"DEL", key])
 }
 
+/// `HSET`
+pub fn set_fields(key: &[u8], fields: &[(Vec<u8>, Vec<u8>)]) -> Words {
+    let pairs = fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]);
+    words([b"HSET", key]).into_iter().chain(pairs).collect()
+}
+
+/// `HDEL`
+pub fn delete_field(key: &[u8], field: &[u8]) -> Words {
+    words([b"HDEL", key, field])
+}
+
+/// `HINCRBY`
+pub fn increment_field(key: &[u8], field: &[u8], delta: i64) -> Words {
+    words([b"HINCRBY", key, field, delta.to_string().as_bytes()])
+}
+
 /// `GETDEL`
 pub fn take(key: &[u8]) -> Words {
     words([b"GETDEL", key])

@@ -36,6 +36,12 @@ pub enum Error {
     /// The value is not a decimal integer of 64 bits. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
+    /// The key has a hash and the call is for strings, or the other way round. Not applied.
+    #[error("the key holds another type of value")]
+    WrongType,
+    /// A member of the cluster runs a version that cannot keep hashes. Not applied.
+    #[error("hashes need all members of the cluster to be upgraded")]
+    NotUpgraded,
     /// A typed key or value could not be encoded or decoded, for this reason. Not applied.
     #[error("a key or value does not fit its type: {0}")]
     Codec(Box<str>),
@@ -168,6 +174,8 @@ impl Error {
             | Self::KeyTooLarge { .. }
             | Self::ValueTooLarge { .. }
             | Self::NotAnInteger
+            | Self::WrongType
+            | Self::NotUpgraded
             | Self::Codec(_)
             | Self::Keyspace(_)
             | Self::Overflow

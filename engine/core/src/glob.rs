@@ -36,7 +36,9 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
             return Some(false);
         }
     }
-    Some(pattern[p..].iter().all(|byte| *byte == b'*'))
+    let star_count = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
+    *steps = steps.checked_sub(star_count as u64)?;
+    Some(p + star_count == pattern.len())
 }
 
 /// Matches one byte against the element at `p`. Returns the start of the next element, and whether it matches.

@@ -15,6 +15,7 @@
 //! - [`shard`], [`shards`]: the stores, and what a call has to [`wait`] for; [`views`]: what is derived from them
 //! - [`disk_queue`]: work that cannot run yet; [`forward`]: work for other cores; [`job`]: calls of the embedded API
 //! - [`transaction`]: several keys as one; [`walk`]: all keys, step by step
+//! - [`pubsub`]: messages for subscribers, and invalidations for near caches
 //! - [`replication`]: one core's part in a cluster
 //! - [`resp`]: the protocol of clients; [`replies`]: the order of one client's replies; [`rdb`]: Redis' files
 
@@ -38,6 +39,7 @@ pub mod glob;
 pub mod job;
 mod locks;
 pub mod machine;
+pub mod pubsub;
 #[cfg(feature = "commands")]
 pub mod rdb;
 pub mod replication;

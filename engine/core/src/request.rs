@@ -22,6 +22,8 @@ pub struct RequestHeader {
     pub token: Token,
     /// The replicas that it waits for, in a cluster.
     pub level: Level,
+    /// The client, if its near cache is not told of its own writes; else 0.
+    pub writer: u64,
 }
 
 /// A part of a request.

@@ -3,9 +3,11 @@
 use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
 use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
+use std::rc::Rc;
 
 use crate::account::Effort;
 use crate::error::Error;
+use crate::pubsub::changed::ChangedKeys;
 use crate::shard::{Shard, ShardOptions};
 use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
 
@@ -50,6 +52,7 @@ pub struct Shards {
     /// The key that tokens are computed with.
     token_key: TokenKey,
     effort: Effort,
+    changed: Rc<ChangedKeys>,
     first: u16,
     shards: Vec<Shard>,
     /// Whether tokens were computed with another key before.
@@ -58,6 +61,12 @@ pub struct Shards {
 }
 
 impl Shards {
+    /// The keys that have changed on this core, with the directory of subscriptions.
+    #[inline]
+    pub const fn changed(&self) -> &Rc<ChangedKeys> {
+        &self.changed
+    }
+
     pub(crate) fn new(
         layout: Layout,
         own_core: usize,
@@ -71,8 +80,9 @@ impl Shards {
             Shard::new(index, layout.shard_count, store, options.clone(), effort.clone())
         };
         let shards = layout.shards_of(own_core).zip(stores).map(open).collect();
-        let token_key = options.token_key;
+        let ShardOptions { token_key, changed, .. } = options;
         Self {
+            changed,
             layout,
             own_core,
             token_key,

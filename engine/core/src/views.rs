@@ -1,4 +1,5 @@
-//! What a shard derives from its records: copies for other threads, the order of its keys, and news for a listener.
+//! What a shard derives from its records: copies for other threads, the order of its keys, and news for a listener
+//! and for near caches.
 //!
 //! Every change of a record passes `Views::on_event`, before anybody can see its effect.
 //!
@@ -10,10 +11,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::rc::Rc;
 
 use gridkv_cluster::{Token, WallTime};
 use gridkv_storage::read_index::ReadIndex;
 use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
+
+use crate::pubsub::changed::ChangedKeys;
 
 /// One shared read in this many is reported to the core.
 pub const SAMPLED_ONE_IN: u8 = 64;
@@ -42,6 +46,7 @@ pub(crate) struct Views {
     /// The keys with an expiry, for the listener of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
     pub(crate) listener: Option<RemovalListener>,
+    pub(crate) changed: Option<Rc<ChangedKeys>>,
     /// Where the sweeps go on.
     swept_key: Vec<u8>,
     swept_token: Option<Token>,
@@ -49,6 +54,7 @@ pub(crate) struct Views {
 
 impl Views {
     pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
+        self.changed.iter().for_each(|changed| changed.on_event(&event));
         match event {
             StoreEvent::Applied(token, mutation) => {
                 self.withdraw(token);

@@ -5,7 +5,9 @@ use std::io::{BufReader, BufWriter, Read, Write};
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv::rdb::Entries;
+use gridkv::WallTime;
+use gridkv::rdb::{Entries, Value};
+use gridkv_cluster::hash::Fields;
 
 use super::admin::node_flag;
 use super::target::open;
@@ -26,16 +28,27 @@ pub(super) fn command() -> Command {
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let file = required(matches, "file");
     match export(file, required(matches, "node")) {
-        Ok((count, bytes)) => {
+        Ok(Exported { count, bytes, expiring_count }) => {
             say(&format!("{count} keys were written to {file} ({})", human(bytes)));
+            if expiring_count > 0 {
+                say(&format!(
+                    "{expiring_count} hashes have fields that expire: `gridkv import` keeps that, Redis and Valkey load them without"
+                ));
+            }
             ExitCode::SUCCESS
         }
         Err(problem) => crate::fail(&problem),
     }
 }
 
-/// Returns the numbers of keys and of bytes in the file.
-fn export(file: &str, from: &str) -> Result<(usize, u64), String> {
+/// The numbers of keys in a file, of its bytes, and of its hashes with fields that expire.
+struct Exported {
+    count: usize,
+    bytes: u64,
+    expiring_count: usize,
+}
+
+fn export(file: &str, from: &str) -> Result<Exported, String> {
     // A file that is there is only replaced by a whole one.
     let part = format!("{file}.part");
     let exported = export_to(&part, from).and_then(|done| {
@@ -49,7 +62,7 @@ fn export(file: &str, from: &str) -> Result<(usize, u64), String> {
     exported
 }
 
-fn export_to(part: &str, from: &str) -> Result<(usize, u64), String> {
+fn export_to(part: &str, from: &str) -> Result<Exported, String> {
     let mut stream = open(from)?;
     let broken = |error: std::io::Error| format!("{from}: {error}");
     let unwritten = |error: std::io::Error| format!("{part}: {error}");
@@ -88,10 +101,12 @@ fn export_to(part: &str, from: &str) -> Result<(usize, u64), String> {
     file.sync_all().map_err(unwritten)?;
     // Reads it as another program would, with the checksum.
     let written = BufReader::with_capacity(1 << 20, File::open(part).map_err(unwritten)?);
-    let mut count = 0;
+    let (mut count, mut expiring_count) = (0, 0);
     for entry in Entries::new(written).map_err(unwritten)? {
-        entry.map_err(unwritten)?;
+        if let Value::Hash(hash) = entry.map_err(unwritten)?.value {
+            expiring_count += usize::from(Fields::of(&hash).next_expiry(WallTime::EPOCH).is_some());
+        }
         count += 1;
     }
-    Ok((count, bytes))
+    Ok(Exported { count, bytes, expiring_count })
 }

@@ -1,24 +1,25 @@
-//! `gridkv import`: writes the strings of a file of Redis or Valkey to a running node: a dump (`dump.rdb`), an
+//! `gridkv import`: writes the strings and hashes of a file of Redis or Valkey to a running node: a dump (`dump.rdb`), an
 //! append-only file, or a dump with commands behind it.
 //!
 //! The file is read twice: its checksum comes last, and nothing of a damaged file is written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use gridkv::KEY_BYTES_MAX;
-use gridkv::rdb::{Commands, Entries, Entry, Value};
+use gridkv::rdb::{Commands, Entries, Entry, Value, dump};
+use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
+use gridkv_cluster::hash::Fields;
 
 use super::admin::node_flag;
 use super::target::{Refused, Target};
 use super::{flag, human, required, say};
 
 /// Commands of an append-only file that are sent as they are.
-const REPLAYED: [&str; 28] = [
+const REPLAYED: [&str; 42] = [
     "append",
     "bitfield",
     "bitop",
@@ -31,6 +32,20 @@ const REPLAYED: [&str; 28] = [
     "getdel",
     "getex",
     "getset",
+    "hdel",
+    "hexpire",
+    "hexpireat",
+    "hgetdel",
+    "hgetex",
+    "hincrby",
+    "hincrbyfloat",
+    "hmset",
+    "hpersist",
+    "hpexpire",
+    "hpexpireat",
+    "hset",
+    "hsetex",
+    "hsetnx",
     "incr",
     "incrby",
     "incrbyfloat",
@@ -57,7 +72,9 @@ pub(super) fn command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true);
     let database = flag("database", "N", "which of the file's databases [default: 0]");
     Command::new("import")
-        .about("writes the strings of a dump.rdb or an append-only file to a running node")
+        .about(
+            "writes the strings and hashes of a dump.rdb or an append-only file to a running node",
+        )
         .arg(file.help("the file of Redis or Valkey"))
         .arg(node_flag())
         .arg(database.value_parser(value_parser!(u64)))
@@ -195,9 +212,45 @@ impl Selected {
     }
 }
 
-/// Checks a file, and returns the number of items before and with its last flush of the database.
-fn check(file: &str, database: u64) -> Result<u64, String> {
-    let (mut count, mut flushed, mut selected) = (0, 0, Selected::default());
+/// Expiries that have passed. They are applied last: commands that came in time may have put them off, and would else
+/// make a part of the value anew.
+struct Overdue {
+    now: u128,
+    /// The first keys of the file's commands.
+    named: BTreeSet<Vec<u8>>,
+    keys: BTreeSet<Vec<u8>>,
+}
+
+impl Overdue {
+    /// Whether a command is such an expiry.
+    fn follow(&mut self, words: &[Vec<u8>]) -> bool {
+        let is_past =
+            |at: &[u8]| String::from_utf8_lossy(at).parse().is_ok_and(|at: u128| at <= self.now);
+        match (&name_of(words)[..], &words[1..]) {
+            ("pexpireat", [key, at]) if is_past(at) => {
+                self.keys.insert(key.clone());
+                return true;
+            }
+            ("set", [_, _, options @ ..])
+                if options.iter().any(|it| it.eq_ignore_ascii_case(b"keepttl")) => {}
+            ("pexpireat" | "persist" | "set" | "getset", [key, ..]) => _ = self.keys.remove(key),
+            ("del" | "unlink", keys) => keys.iter().for_each(|key| _ = self.keys.remove(key)),
+            ("mset", pairs) => pairs.iter().step_by(2).for_each(|key| _ = self.keys.remove(key)),
+            ("rename" | "renamenx", [from, to]) if self.keys.remove(from) => {
+                _ = self.keys.insert(to.clone());
+            }
+            ("rename", [_, to]) => _ = self.keys.remove(to),
+            _ => {}
+        }
+        false
+    }
+}
+
+/// Checks a file. Returns the number of items before and with its last flush of the database, and the first keys of
+/// its commands.
+fn check(file: &str, database: u64) -> Result<(u64, BTreeSet<Vec<u8>>), String> {
+    let (mut count, mut flushed, mut selected, mut named) =
+        (0, 0, Selected::default(), BTreeSet::new());
     read(file, |item| {
         count += 1;
         if let Item::Command(words) = item
@@ -206,33 +259,39 @@ fn check(file: &str, database: u64) -> Result<u64, String> {
             let name = name_of(&words);
             let is_here = name == "flushdb" && selected.0 == database;
             flushed = if name == "flushall" || is_here { count } else { flushed };
+            named.extend(words.into_iter().nth(1));
         }
         Ok(())
     })?;
-    Ok(flushed)
+    Ok((flushed, named))
 }
 
 fn import(file: &str, to: &str, database: u64) -> Result<Imported, String> {
     // A flush would also remove what the node has had before.
-    let flushed = check(file, database)?;
+    let (flushed, named) = check(file, database)?;
     let mut target = Target::connect(to)?;
     let (mut imported, mut count) = (Imported::default(), 0);
     let mut selected = Selected::default();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let mut overdue = Overdue { now, named, keys: BTreeSet::new() };
     let done = read(file, |item| {
         count += 1;
         match item {
             Item::Command(words) if selected.follow(&words) => Ok(()),
             _ if count <= flushed => Ok(()),
-            Item::Key(entry) => import_key(&mut target, &mut imported, entry, database, now),
+            Item::Key(entry) => {
+                import_key(&mut target, &mut imported, entry, database, &mut overdue)
+            }
             Item::Command(_) if selected.0 != database => {
                 imported.leave_out(format!("commands in database {}", selected.0));
                 Ok(())
             }
+            Item::Command(words) if overdue.follow(&words) => Ok(()),
             Item::Command(words) => replay(&mut target, &mut imported, &words),
         }
     });
     let done = done.and_then(|done| {
+        overdue.keys.into_iter().try_for_each(|key| target.replay(&[b"DEL".to_vec(), key]))?;
         target.settle()?;
         Ok(done)
     });
@@ -260,16 +319,24 @@ fn import_key(
     imported: &mut Imported,
     entry: Entry,
     database: u64,
-    now: u128,
+    overdue: &mut Overdue,
 ) -> Result<(), String> {
-    let Entry { database: its, key, value, expires_at } = entry;
+    let (Entry { database: its, key, value, mut expires_at }, now) = (entry, overdue.now);
+    if its == database
+        && overdue.named.contains(&key)
+        && expires_at.take_if(|at| u128::from(*at) <= now).is_some()
+    {
+        overdue.keys.insert(key.clone());
+    }
+    let wall = WallTime::from_millis(u64::try_from(now).unwrap_or(u64::MAX));
     match value {
         _ if its != database => imported.leave_out(format!("in database {its}")),
         Value::Other(name) => imported.leave_out(format!("of type {name}")),
-        Value::String(_) if expires_at.is_some_and(|at| u128::from(at) <= now) => {
+        Value::Hash(value) if Fields::of(&value).live_count(wall) == 0 => imported.ended += 1,
+        Value::String(_) | Value::Hash(_) if expires_at.is_some_and(|at| u128::from(at) <= now) => {
             imported.ended += 1;
         }
-        Value::String(value)
+        Value::String(value) | Value::Hash(value)
             if key.len() > KEY_BYTES_MAX || value.len() > target.value_bytes_max =>
         {
             let len = key.len() + value.len();
@@ -277,6 +344,9 @@ fn import_key(
         }
         Value::String(value) => {
             target.set(&key, &value, expires_at)?;
+        }
+        Value::Hash(value) => {
+            target.restore(&key, &dump(ValueType::Hash, &value, wall), expires_at)?;
         }
     }
     Ok(())

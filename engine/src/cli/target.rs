@@ -83,6 +83,17 @@ impl Target {
         self.send(&words, key, true)
     }
 
+    /// Replaces a key by a payload of `DUMP`.
+    pub(super) fn restore(
+        &mut self,
+        key: &[u8],
+        payload: &[u8],
+        expires_at: Option<u64>,
+    ) -> Result<(), String> {
+        let time = expires_at.unwrap_or(0).to_string();
+        self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key, true)
+    }
+
     /// Sends a command as it stands in a file.
     pub(super) fn replay(&mut self, words: &[Vec<u8>]) -> Result<(), String> {
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();

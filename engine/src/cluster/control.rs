@@ -416,7 +416,7 @@ impl Runtime {
     ) -> Option<T> {
         let now = self.state.time();
         let Self { state, server } = self;
-        let Cluster { links, control } = state.cluster.as_deref_mut()?;
+        let Cluster { links, control, .. } = state.cluster.as_deref_mut()?;
         let control = control.as_deref_mut()?;
         let (node, tasks, ring) = (&state.node, &state.tasks, &mut server.ring);
         let mut context = ControlContext { now, core: state.id, links, ring, node, tasks };

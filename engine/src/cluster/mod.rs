@@ -14,6 +14,7 @@
 //! - [`arrivals`]: peers that have connected, until they have proven who they are
 //! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
 //!   found; [`state_writer`]: writes promises to disk before they are sent
+//! - [`pubsub`]: messages for subscribers, and changed keys for near caches
 //! - [`redis_view`]: the cluster as Redis' clients see it
 //! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
 //! - [`spans`]: traced operations in the log, and for OpenTelemetry
@@ -36,6 +37,7 @@ pub(crate) mod link;
 mod link_log;
 pub(crate) mod links;
 mod peers;
+mod pubsub;
 pub(crate) mod redis_view;
 pub(crate) mod replicas;
 pub(crate) mod reports;
@@ -52,8 +54,10 @@ pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
 use gridkv_cluster::replication::Config;
+use gridkv_core::pubsub::announcer::Announcer;
+use gridkv_core::pubsub::directory::Directory;
 
-use self::control::Control;
+use self::control::{CONTROL_CORE, Control};
 use self::links::Links;
 pub(crate) use self::traffic::LinkEvent;
 use crate::config::ClusterConfig;
@@ -68,11 +72,21 @@ pub(crate) struct Cluster {
     pub(crate) links: Links,
     /// Only on the control core.
     pub(crate) control: Option<Box<Control>>,
+    /// Likewise, and whether it has heard from a peer since its last turn.
+    announcer: Option<Announcer>,
+    has_answers: bool,
 }
 
 impl Cluster {
-    pub(crate) fn new(links: Links) -> Self {
-        Self { links, control: None }
+    pub(crate) fn new(core: usize, links: Links) -> Self {
+        let announcer = (core == CONTROL_CORE).then(|| Announcer::new(fastrand::u64(..)));
+        Self { links, control: None, announcer, has_answers: false }
+    }
+
+    /// Whether the announcer needs a turn.
+    #[inline]
+    pub(crate) fn has_news(&self, directory: &Directory) -> bool {
+        self.announcer.as_ref().is_some_and(|it| self.has_answers || it.has_news(directory))
     }
 
     /// The time of the next turn, if no event comes before.

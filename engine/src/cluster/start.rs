@@ -244,7 +244,8 @@ impl ClusterNode {
         let carrier = self.carrier.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let carrier = carrier.expect("the transport outlives the cores");
         let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
-        let mut cluster = Cluster::new(Links::new(Arc::clone(&self.local), self.hello, carrier));
+        let mut cluster =
+            Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
         for key in shut_out::load(self.directory())
             .map_err(|error| wrong("data", &format!("the revoked keys cannot be read: {error}")))?
         {

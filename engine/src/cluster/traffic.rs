@@ -9,6 +9,7 @@ use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
 use gridkv_cluster::wire::preamble::{self, Preamble};
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime};
+use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing, Received};
 
@@ -201,6 +202,14 @@ impl Runtime {
                     replication.on_messages(now, shards, node, id, frame.body)
                 });
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
+            }
+            Kind::PubSub => {
+                let message = PeerMessage::decode(body()?).map_err(|error| error.to_string())?;
+                // This node may not know yet that the peer is a member.
+                if let Some(node) = links.node_of(id) {
+                    self.on_peer_message(now, node, message);
+                }
+                Ok(1)
             }
             Kind::Handshake => Err("the peer repeated its handshake".to_owned()),
             Kind::Command if !links.is_control(id) => {

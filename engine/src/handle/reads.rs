@@ -26,7 +26,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`]; with a store on disk also
+    /// [`Error::WrongType`] for a hash; [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`]; with a store on disk also
     /// [`Error::Read`], and [`Error::NotDurable`] for a value whose write will not be durable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
@@ -54,6 +54,27 @@ impl Handle {
             Some(hit.value()?.map(|it| Versioned::new(it, hit.version, hit.expires_at)))
         };
         self.read(key, copy, Shard::get_versioned).await
+    }
+
+    /// The record of `key`, of any type.
+    #[cfg(feature = "node")]
+    pub(crate) async fn get_any(&self, key: &[u8]) -> Result<Option<Versioned>, Error> {
+        let get = |shard: &mut Shard, key: &[u8]| {
+            Ok(shard.read_any(shard.key(key))?.map(Versioned::from))
+        };
+        self.on_owner(Access::Read, key.to_vec(), get).await
+    }
+
+    /// The type of the value of `key`.
+    #[cfg(feature = "node")]
+    pub(crate) async fn type_of(
+        &self,
+        key: &[u8],
+    ) -> Result<Option<gridkv_cluster::ValueType>, Error> {
+        let look = |shard: &mut Shard, key: &[u8]| {
+            Ok(shard.look(shard.key(key))?.map(|record| record.value_type))
+        };
+        self.on_owner(Access::Read, key.to_vec(), look).await
     }
 
     /// Whether `key` has a value.

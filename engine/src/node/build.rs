@@ -10,6 +10,7 @@ use gridkv_cluster::ShardRange;
 use gridkv_core::account::Unread;
 use gridkv_core::error::Outcome;
 use gridkv_core::machine::{Core, Setup};
+use gridkv_core::pubsub::changed::ChangedKeys;
 #[cfg(feature = "node")]
 use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::shard::{Shard, ShardOptions};
@@ -29,12 +30,15 @@ use crate::runtime::hot_keys::HotKeys;
 #[cfg(feature = "node")]
 use crate::runtime::latencies::Latencies;
 use crate::runtime::rates::Rates;
+use crate::runtime::routing::Routing;
 use crate::runtime::slowlog::Slowlog;
 use crate::runtime::tasks::Tasks;
 use crate::runtime::turns::Turns;
 use crate::runtime::waits::Queues;
 use crate::runtime::{CoreState, Runtime};
 use crate::server::Server;
+#[cfg(feature = "node")]
+use crate::server::feed::Feed;
 #[cfg(feature = "node")]
 use crate::server::session::ParsedRequests;
 use crate::{closure, cpus};
@@ -63,6 +67,7 @@ pub(super) fn build_core(
     let state = CoreState {
         id,
         node: Arc::clone(node),
+        routing: Routing::new(id, &core, &node.pubsub),
         core,
         #[cfg(feature = "node")]
         cluster: cluster.transpose()?.map(Box::new),
@@ -75,7 +80,7 @@ pub(super) fn build_core(
         settings: node.config.clone(),
         paused: None,
         #[cfg(feature = "node")]
-        feed: Default::default(),
+        feed: Feed::new(id, Arc::clone(&node.pubsub.directory)),
         #[cfg(feature = "node")]
         scripts: ScriptCache::default(),
         counters: Counters::default(),
@@ -122,6 +127,7 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         durability: config.durability,
         value_bytes_max: config.max_value,
         longest_value: Arc::clone(&node.longest_value),
+        changed: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
     };
     let mut core = Core::new(Setup {
         id,
@@ -149,7 +155,11 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
 fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
-    if config.shared_reads.is_none() && !is_ordered && node.on_removal.is_none() {
+    if config.shared_reads.is_none()
+        && !is_ordered
+        && node.on_removal.is_none()
+        && !node.may_have_near_caches()
+    {
         return Ok(());
     }
     let read_index = config.shared_reads.map(|bytes| {

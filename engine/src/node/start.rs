@@ -48,6 +48,7 @@ use crate::runtime::executor::{self, Executor, Urgency};
 use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
+use crate::runtime::routing::PubSub;
 use crate::runtime::{Runtime, pump};
 #[cfg(feature = "node")]
 use crate::server::commands::handlers;
@@ -165,6 +166,7 @@ impl Threads {
             changed: Changed::default(),
             process: Process::current(),
             followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
+            pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
             token_keys: TokenKeys::new(token_key(sockets.token_secret(), data.as_deref())),
             #[cfg(feature = "node")]
             cluster: sockets.cluster,

@@ -19,6 +19,8 @@ pub(crate) struct Counters {
     pub(crate) output_disconnects: u64,
     /// Clients that were closed before they had logged in.
     pub(crate) stranger_disconnects: u64,
+    /// Batches of messages for which a link to another node had no room, or was lost.
+    pub(crate) unsent_messages: u64,
     pub(crate) turns: u64,
     pub(crate) sleeps: u64,
     /// Time of turns with work to do, in nanoseconds.
@@ -40,6 +42,7 @@ impl Counters {
         self.unisolated += other.unisolated;
         self.output_disconnects += other.output_disconnects;
         self.stranger_disconnects += other.stranger_disconnects;
+        self.unsent_messages += other.unsent_messages;
         self.turns += other.turns;
         self.sleeps += other.sleeps;
         self.busy_nanos += other.busy_nanos;

@@ -15,6 +15,8 @@ use gridkv_cluster::state::ClusterState;
 use gridkv_core::error::Error;
 use gridkv_core::forward::Mail;
 use gridkv_core::job::Job;
+#[cfg(feature = "node")]
+use gridkv_core::pubsub::router::Delivery;
 use gridkv_net::ring::Doorbell;
 
 use super::Runtime;
@@ -45,6 +47,9 @@ pub(crate) enum Message {
     /// The new state of the cluster.
     #[cfg(feature = "node")]
     ClusterState(Box<ClusterState>),
+    /// Messages and invalidations for this core's clients.
+    #[cfg(feature = "node")]
+    Delivery(Box<Delivery>),
     /// That core has stopped, and will not answer its requests.
     CoreStopped(usize),
     /// Stop: close the clients once their answers are out, then leave the loop.

@@ -39,6 +39,7 @@ pub(crate) mod pump;
 pub(crate) mod rates;
 #[cfg(feature = "node")]
 pub(crate) mod redaction;
+pub(crate) mod routing;
 pub(crate) mod slowlog;
 pub(crate) mod spikes;
 mod stores;
@@ -69,6 +70,7 @@ use self::latencies::{Begun, Latencies};
 use self::rates::{PerSecond, Rates};
 #[cfg(feature = "node")]
 use self::redaction::shown_words;
+use self::routing::Routing;
 use self::slowlog::{LogKind, Slowlog};
 use self::tasks::{ShardAccess, Tasks};
 use self::turns::{Longest, Turns};
@@ -122,7 +124,8 @@ pub(crate) struct CoreState {
     pub(crate) settings: Config,
     /// Set while clients are paused.
     pub(crate) paused: Option<Paused>,
-    /// Clients that subscribe to changes.
+    pub(crate) routing: Routing,
+    /// Clients with subscriptions or near caches.
     #[cfg(feature = "node")]
     pub(crate) feed: Feed,
     #[cfg(feature = "node")]
@@ -149,11 +152,6 @@ fn micros(time: Duration) -> u64 {
 }
 
 impl CoreState {
-    #[cfg(feature = "node")]
-    fn has_more_for_subscribers(&self) -> bool {
-        self.feed.has_more()
-    }
-
     /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
@@ -298,6 +296,9 @@ pub(crate) struct Snapshot {
     /// `None` if the stores have no logs.
     pub(crate) log: Option<LogStats>,
     pub(crate) client_count: u64,
+    /// Clients with subscriptions; and clients with near caches, the keys that they have read, and their prefixes.
+    pub(crate) subscriber_count: usize,
+    pub(crate) tracking_counts: [usize; 3],
     /// Bytes of buffers that belong to clients.
     pub(crate) client_bytes: u64,
     /// Bytes of requests that wait. Some may be counted twice: on the core that has asked, and on the
@@ -331,7 +332,14 @@ impl Runtime {
             self.state.core.replication.as_ref().map_or_else(Lookups::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
+        #[cfg(feature = "node")]
+        let (subscriber_count, tracking_counts) =
+            (self.state.feed.subscriber_count(), self.state.feed.trackers.counts());
+        #[cfg(not(feature = "node"))]
+        let (subscriber_count, tracking_counts) = Default::default();
         Snapshot {
+            subscriber_count,
+            tracking_counts,
             counters: self.state.counters,
             per_second: self.state.rates.per_second(),
             store,

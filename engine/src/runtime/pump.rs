@@ -15,7 +15,6 @@ use futures_lite::FutureExt;
 use gridkv_core::forward::Mail;
 use gridkv_net::ring::Wait;
 
-use super::clock::wall_time;
 use super::executor::{self, Watched};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
@@ -151,7 +150,7 @@ impl Pump<'_> {
         #[cfg(feature = "node")]
         state.latencies.begin_turn(state.now);
         let mut watch = Watch::start(state.now);
-        state.core.shards.set_now(wall_time());
+        state.read_wall_clock();
         state.take_samples();
         let has_served = server.handle_events(state);
         let has_served = server.serve_ready(state) || has_served;
@@ -205,6 +204,7 @@ impl Pump<'_> {
 
     /// Sends mail to other cores, and replies to clients. Returns whether a mailbox had no room.
     fn send(&mut self) -> bool {
+        self.runtime.route();
         let Runtime { state, server } = &mut *self.runtime;
         #[cfg(feature = "node")]
         {
@@ -310,7 +310,7 @@ impl Pump<'_> {
         self.put_off.len() < PUT_OFF_COUNT_MAX || self.runtime.state.core.has_locks()
     }
 
-    /// Whether there are messages that may be read, or changes to send to subscribers.
+    /// Whether there are messages that may be read, or something to send to subscribers.
     fn has_mail(&self) -> bool {
         let may_go_on = !self.put_off.is_empty() && !self.runtime.state.core.is_full();
         may_go_on
@@ -431,6 +431,8 @@ impl Pump<'_> {
             }
             #[cfg(feature = "node")]
             Message::ClusterState(cluster_state) => self.runtime.on_cluster_state(*cluster_state),
+            #[cfg(feature = "node")]
+            Message::Delivery(delivery) => server.on_delivery(state, *delivery),
             Message::CoreStopped(core) => {
                 state.core.on_stopped(core);
                 // Its share of new clients is left to the others.
@@ -464,6 +466,7 @@ impl Pump<'_> {
         let Runtime { state, server } = &mut *self.runtime;
         if state.now >= self.next_tick {
             self.next_tick = state.now + TICK;
+            state.routing.is_due = true;
             state.turns.tick(state.now);
             state.rates.look(state.now, &state.counters);
             state.hot_keys.tick(state.now);

@@ -24,6 +24,12 @@ impl CoreState {
         Now { at: self.instant(), wall: wall_time() }
     }
 
+    /// Tells shards and router the time of the present turn.
+    pub(super) fn read_wall_clock(&mut self) {
+        self.routing.wall = wall_time();
+        self.core.shards.set_now(self.routing.wall);
+    }
+
     /// Lets eviction and the report of hot keys know of reads in other threads.
     pub(crate) fn take_samples(&mut self) {
         for shard in self.core.shards.iter_mut() {
@@ -82,7 +88,8 @@ impl Runtime {
                     CoreOutput::Part(reply_slot, part, bytes) => {
                         server.deliver(state, reply_slot, part, &bytes);
                     }
-                    CoreOutput::Reply(reply_slot, reply) => {
+                    CoreOutput::Reply(reply_slot, mut reply) => {
+                        reply.truncate(state.publish_attached(&reply).len());
                         server.deliver_pieces(state, reply_slot, vec![reply]);
                     }
                     CoreOutput::Declined(reply_slot, reads) => {

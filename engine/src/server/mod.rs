@@ -498,6 +498,7 @@ impl Server {
         part: Part,
         bytes: &[u8],
     ) {
+        let bytes = if part == Part::Reply { state.publish_attached(bytes) } else { bytes };
         if part == Part::Failed {
             state.counters.errors.count(bytes);
         } else {

@@ -124,6 +124,7 @@ impl Server {
             bytes -= len;
             count += 1;
             self.input_bytes -= len;
+            session.input = Vec::new();
             session.fail_connection(&Failure::text(why));
             if !session.is_queued {
                 session.is_queued = true;

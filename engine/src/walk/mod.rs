@@ -202,7 +202,7 @@ pub struct Entries {
 }
 
 impl Entries {
-    /// The next key and its value; `None` after the last. If the future is dropped early, no key is lost.
+    /// The next key with a string, and that string; `None` after the last. Hashes are left out: [`Keys`] has them. If the future is dropped early, no key is lost.
     ///
     /// # Errors
     ///

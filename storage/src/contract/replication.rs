@@ -39,7 +39,7 @@ fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> Known {
             Accepted::Nothing => break None,
             Accepted::Deleted(version) => break Some((version, None, None)),
             Accepted::Ended(version, expires_at) => break Some((version, None, Some(expires_at))),
-            Accepted::Value(Record { value, version, expires_at }) => {
+            Accepted::Value(Record { value, version, expires_at, .. }) => {
                 break Some((version, Some(value.to_vec()), expires_at));
             }
             Accepted::OnDisk(version) => Some(version),

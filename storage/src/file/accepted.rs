@@ -65,7 +65,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     pub(super) fn append_promise(&mut self, through: Version) -> Result<(), Error> {
-        let mutation = Mutation { key: b"", value: None, version: through, expires_at: None };
+        let mutation = Mutation::new(b"", None, through);
         // Promises are needed for deletions, too, which make room.
         self.append(&Append {
             kind: Kind::Promise,
@@ -239,7 +239,7 @@ impl<D: Disk> FileStorage<D> {
         let (version, expires_at) = (known.version, known.expires_at);
         if *is_dead {
             let key = self.key_of(*ident, known)?;
-            return Some(Mutation { key, value: None, version, expires_at });
+            return Some(Mutation::new(key, None, version).with_expiry(expires_at));
         }
         let loaded = self.reads.loaded(*ident, known.place).and_then(Loaded::record);
         let record = loaded.or_else(|| {
@@ -254,9 +254,8 @@ impl<D: Disk> FileStorage<D> {
             let key = self.cache.key_of_token(token)?;
             let record = self.cache.kept(token, key)?;
             let is_meant = self.ident(token, key) == *ident && record.version == version;
-            is_meant.then_some((key, record.value))
+            is_meant.then_some(record.mutation(key))
         };
-        let (key, value) = cached().or_else(|| self.walks.record(*ident, version))?;
-        Some(Mutation { key, value: Some(value), version, expires_at })
+        Some(cached().or_else(|| self.walks.record(*ident, version))?.with_expiry(expires_at))
     }
 }

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FileStorage;
 use super::ahead::ReadAhead;
-use super::format::{FORMAT, SegmentId, u32_at, u64_at, version_at, write_version};
+use super::format::{FORMAT, FORMAT_MIN, SegmentId, u32_at, u64_at, version_at, write_version};
 use super::index::{Dumped, Index};
 use super::log::{File, State};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, zeroed};
@@ -68,7 +68,7 @@ impl Head {
         let head = block.get(..HEAD_BYTES)?;
         let is_valid = u64_at(head, 0) == xxh3_64(&head[8..])
             && u64_at(head, 8) == MAGIC
-            && u32_at(head, 16) == FORMAT;
+            && (FORMAT_MIN..=FORMAT).contains(&u32_at(head, 16));
         is_valid.then(|| Self {
             segment_max: SegmentId(u32_at(head, 20)),
             file_count: u32_at(head, 24),

@@ -269,12 +269,8 @@ impl Run {
     }
 
     fn apply(&mut self, key: Vec<u8>, written: Written) {
-        let mutation = Mutation {
-            key: &key,
-            value: written.value.as_deref(),
-            version: written.version,
-            expires_at: written.expires_at,
-        };
+        let mutation = Mutation::new(&key, written.value.as_deref(), written.version)
+            .with_expiry(written.expires_at);
         self.done.writes += 1;
         match self.store.apply(contract::token_of(&key), &mutation, self.now) {
             Ok(applied) => {

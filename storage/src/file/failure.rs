@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::format::{FORMAT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
+use super::format::{FORMAT, FORMAT_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 
 /// A store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum OpenFailure {
     },
     /// The file has a newer format than this program knows.
     #[error(
-        "{file} has format {format}; this program reads {FORMAT}: use the program that wrote it"
+        "{file} has format {format}; this program reads {FORMAT_MIN} to {FORMAT}: use the program that wrote it"
     )]
     UnknownFormat {
         /// Name of the file.

@@ -171,7 +171,8 @@ impl<D: Disk> FileStorage<D> {
         priority: Priority,
     ) -> Result<(), Refusal> {
         let version = Version { timestamp: Timestamp(forgotten.last.0), node: NodeId(0) };
-        let mutation = Mutation { key: &forgotten.key(), value: None, version, expires_at: None };
+        let key = forgotten.key();
+        let mutation = Mutation::new(&key, None, version);
         let append = Append {
             kind: Kind::Forgotten,
             origin: Some(forgotten.origin()),

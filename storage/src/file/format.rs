@@ -76,7 +76,9 @@ pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segme
 use crate::disk::{BLOCK_BYTES, Buffer};
 
 /// The format that this program writes and opens.
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 4;
+/// The oldest format that is read. It lacks only the types of values, which its programs would take for damage.
+pub(crate) const FORMAT_MIN: u32 = 3;
 /// Alignment of records, in bytes.
 pub(crate) const GRANULE_BYTES: usize = 8;
 /// Copies of the segment's header, each in a block of its own.
@@ -277,7 +279,7 @@ pub(crate) fn first_block(block: &[u8]) -> FirstBlock {
         return FirstBlock::Damaged;
     }
     let format = u32_at(block, 16);
-    if format != FORMAT {
+    if !(FORMAT_MIN..=FORMAT).contains(&format) {
         return FirstBlock::Unknown(format);
     }
     if u64_at(block, 0) != xxh3_64(&block[8..SEGMENT_HEADER_BYTES]) {

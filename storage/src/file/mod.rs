@@ -240,6 +240,7 @@ impl<D: Disk> FileStorage<D> {
         match record {
             Some(record) if record.mutation.key == key => Lookup::Found(Record {
                 value: record.mutation.value.unwrap_or_default(),
+                value_type: record.mutation.value_type,
                 version: known.version,
                 expires_at: known.expires_at,
             }),

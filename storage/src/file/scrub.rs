@@ -23,7 +23,7 @@
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, Mutation};
+use gridkv_cluster::{Instant, mutation};
 
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
 use super::index::{Ident, Indexed};
@@ -224,11 +224,8 @@ impl<D: Disk> FileStorage<D> {
             return;
         };
         let record = self.cache.kept(token, &key).filter(|it| it.version == known.version);
-        let Some((value, expires_at)) = record.map(|it| (it.value.to_vec(), it.expires_at)) else {
-            return;
-        };
-        let (value, version) = (Some(&value[..]), known.version);
-        let mutation = Mutation { key: &key, value, version, expires_at };
+        let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
+        let mutation = mutation::access(&archive).expect("a local archive is valid");
         // If there is no room, the next round tries again.
         let applied = self.apply(token, &mutation, self.now);
         tracing::info!(directory = %self.directory, ?applied, "a damaged record was in memory");

@@ -497,7 +497,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             return Ok(());
         }
         let is_newest = version >= self.log.version_max;
-        let mutation = Mutation { key: b"", value: None, version, expires_at: None };
+        let mutation = Mutation::new(b"", None, version);
         let place = self.append(&Append {
             kind: Kind::Clear,
             origin: None,

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, Token, Version};
+use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::chunk::{Chunk, Part};
 pub(super) use self::stretch::Content;
@@ -105,12 +105,11 @@ impl Walks {
         self.stretches.iter().find_map(|it| it.find(ident)).map(|found| found.key)
     }
 
-    /// Key and value of a version, if a walk has read them.
-    pub(super) fn record(&self, ident: Ident, version: Version) -> Option<(&[u8], &[u8])> {
+    /// The record of a version, without its expiry, if a walk has read it.
+    pub(super) fn record(&self, ident: Ident, version: Version) -> Option<Mutation<'_>> {
         let with_values = self.stretches.iter().filter(|it| it.content == Content::Records);
         let mut found = with_values.filter_map(|it| it.find(ident));
-        let found = found.find(|found| found.version == version)?;
-        Some((found.key, found.value?))
+        found.find(|found| found.version == version).filter(|found| found.value.is_some())
     }
 
     /// The end of what was read from a position on; `None` if it was not.
@@ -197,7 +196,7 @@ impl<D: Disk> FileStorage<D> {
         for visit in wanted {
             stretch.add(visit.ident, visit.known.place);
             if let Some(mutation) = self.mutation_of(visit) {
-                stretch.put_last(mutation.key, mutation.value, mutation.version);
+                stretch.put_last(&mutation);
             }
         }
         stretch.end_selection(end);
@@ -265,7 +264,7 @@ impl<D: Disk> FileStorage<D> {
             if self.shows_key(&known) {
                 stretch.add(ident, known.place);
                 if let Some(key) = self.key_of(ident, &known) {
-                    stretch.put_last(key, None, known.version);
+                    stretch.put_last(&Mutation::new(key, None, known.version));
                 }
             }
         });
@@ -360,11 +359,13 @@ impl<D: Disk> FileStorage<D> {
         let is_meant = |key: &&[u8]| self.ident(self.token_key.token(key), key) == part.ident;
         if !part.needs_value {
             let key = read_key(bytes).filter(is_meant);
-            return key.is_some_and(|key| stretch.put(part.item, key, None, part.known.version));
+            return key.is_some_and(|key| {
+                stretch.put(part.item, &Mutation::new(key, None, part.known.version))
+            });
         }
         let record = read_record(segment, bytes).map(|record| record.mutation);
         let record = record.filter(|it| it.version == part.known.version && is_meant(&it.key));
-        record.is_some_and(|it| stretch.put(part.item, it.key, it.value, it.version))
+        record.is_some_and(|it| stretch.put(part.item, &it))
     }
 
     /// Handles the end of a read for a walk.

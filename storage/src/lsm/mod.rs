@@ -336,7 +336,7 @@ impl LsmStorage {
         }
         // A record that was removed leaves nothing, as the floor speaks for it.
         if self.tombstones == Tombstones::Keep && version > self.state.cleared {
-            let ended = Mutation { key, value: None, version, expires_at };
+            let ended = Mutation::new(key, None, version).with_expiry(expires_at);
             self.replace(token, key, Some(known), Some(&ended));
         } else {
             self.state.floor = self.state.floor.max(version);

@@ -280,8 +280,9 @@ pub(super) struct StoreState {
     pub(super) is_sweeping: bool,
 }
 
-/// Version of these bytes.
-const FORMAT: u64 = 2;
+/// Version of these bytes and of the records, and the oldest that is read. Since 3 a value has a type.
+const FORMAT: u64 = 3;
+const FORMAT_MIN: u64 = 2;
 const FIELD_COUNT: usize = 14;
 
 impl StoreState {
@@ -304,7 +305,7 @@ impl StoreState {
         let sum = if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| Damaged)? };
         let (fields, expiry_sum_ms) = (fields.as_chunks().0, u128::from_be_bytes(sum));
         let fields: Vec<u64> = fields.iter().map(|it| u64::from_be_bytes(*it)).collect();
-        if fields[0] != FORMAT {
+        if !(FORMAT_MIN..=FORMAT).contains(&fields[0]) {
             return Err(Damaged);
         }
         let version = |at: usize| {

@@ -246,10 +246,8 @@ impl Replicable for LsmStorage {
         let Some(mutation) = stored.mutation(&entry.key) else {
             unreachable!("a fresh record has its value")
         };
-        match (mutation.value, mutation.expires_at) {
-            (Some(value), expires_at) => {
-                Accepted::Value(Record { value, version: mutation.version, expires_at })
-            }
+        match (Record::of(&mutation), mutation.expires_at) {
+            (Some(record), _) => Accepted::Value(record),
             (None, Some(expires_at)) => Accepted::Ended(mutation.version, expires_at),
             (None, None) => Accepted::Deleted(mutation.version),
         }
@@ -597,14 +595,10 @@ impl LsmStorage {
 
 fn lookup(entry: &Fresh, now: WallTime) -> Lookup<'_> {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
-    match mutation {
-        Some(Mutation { value: Some(value), version, expires_at, .. })
-            if expires_at.is_none_or(|at| at > now) =>
-        {
-            Lookup::Found(Record { value, version, expires_at })
-        }
-        _ => Lookup::Absent,
-    }
+    let record = mutation.as_ref().and_then(Record::of);
+    record
+        .filter(|it| it.expires_at.is_none_or(|at| at > now))
+        .map_or(Lookup::Absent, Lookup::Found)
 }
 
 fn entry(found: &ScannedRecord) -> Entry<'_> {

@@ -50,11 +50,11 @@ fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>) {
 
 fn set(store: &mut dyn Storage, key: &[u8], value: &[u8], number: u64) {
     let version = version(number);
-    apply(store, &Mutation { key, value: Some(value), version, expires_at: None });
+    apply(store, &Mutation::new(key, Some(value), version));
 }
 
 fn delete(store: &mut dyn Storage, key: &[u8], number: u64) {
-    apply(store, &Mutation { key, value: None, version: version(number), expires_at: None });
+    apply(store, &Mutation::new(key, None, version(number)));
 }
 
 /// fjall keeps the values of deleted keys while nothing is written.
@@ -207,7 +207,7 @@ fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Stor
     let mut mutations = Vec::new();
     for (number, key) in (1..).zip(&keys) {
         let version = version(number);
-        mutations.push((token_of(key), Mutation { key, value, version, expires_at }));
+        mutations.push((token_of(key), Mutation::new(key, value, version).with_expiry(expires_at)));
     }
     let mut tickets = Vec::new();
     while let Err(Error::Busy(ticket)) = store.admit(&mutations, START) {
@@ -248,12 +248,7 @@ fn collected_record_leaves_nothing_below_the_floor() {
     let directory = tempfile::tempdir().unwrap();
     let (mut store, last) = cleared_in_part(&directory, Tombstones::Keep);
     assert!(store.collect_expired(usize::MAX, ENDS_AT) > 0);
-    let late = Mutation {
-        key: &last,
-        value: Some(b"late"),
-        version: version(CLEARED_COUNT),
-        expires_at: None,
-    };
+    let late = Mutation::new(&last, Some(b"late"), version(CLEARED_COUNT));
     let applied = store.apply(token_of(&last), &late, ENDS_AT);
     assert_eq!(applied, Ok(crate::backend::Applied::Superseded));
 }

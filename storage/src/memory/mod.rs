@@ -28,9 +28,9 @@ use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, ReadError,
-    Record, Records, RemovalCause, Replicable, Reporting, Stats, Step, StoreEvent, Ticket,
-    Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, Patch,
+    ReadError, Record, Records, RemovalCause, Replicable, Reporting, Stats, Step, StoreEvent,
+    Ticket, Tombstones,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -392,6 +392,18 @@ impl Records for MemoryStorage {
         Ok(Applied::Won { replaced })
     }
 
+    fn patch(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        patch: Patch<'_>,
+        now: WallTime,
+    ) -> Option<Record<'_>> {
+        let place = self.touch(token, key, now).filter(|_| patch.value_len <= VALUE_LEN_MAX)?;
+        assert!(patch.version > self.table.item(place).version(), "a patch is the newest write");
+        self.table.patch(place, patch).then(|| record(self.table.item(place)))
+    }
+
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         for (_, mutation) in mutations {
             check_size(mutation)?;
@@ -473,10 +485,8 @@ impl Replicable for MemoryStorage {
             Stretch { first: from, last: Token::MAX },
             budget,
             &mut |token, item| {
-                let (version, value, expires_at) =
-                    (item.version(), item.value(), item.expires_at());
-                if wants(token, version) {
-                    visit(&Mutation { key: item.key(), value, version, expires_at });
+                if wants(token, item.version()) {
+                    visit(&item.mutation());
                 }
             },
         ))
@@ -639,5 +649,10 @@ fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
 #[inline]
 fn record(item: Item<'_>) -> Record<'_> {
     let value = item.value().expect("a tombstone is not shown");
-    Record { value, version: item.version(), expires_at: item.expires_at() }
+    Record {
+        value,
+        value_type: item.value_type(),
+        version: item.version(),
+        expires_at: item.expires_at(),
+    }
 }

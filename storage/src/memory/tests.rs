@@ -168,7 +168,7 @@ impl Pair {
     fn apply(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>, age: u64) {
         self.model.next += 1;
         let version = version(self.model.next.saturating_sub(age).max(1));
-        let mutation = Mutation { key, value, version, expires_at };
+        let mutation = Mutation::new(key, value, version).with_expiry(expires_at);
         let applied = self.store.apply((self.token_of)(key), &mutation, self.model.now);
         assert_eq!(applied, Ok(self.model.apply(&mutation)));
     }
@@ -279,7 +279,7 @@ fn set(number: u64, value_len: usize, at: u64) -> (Vec<u8>, Vec<u8>, Version) {
 }
 
 fn write(store: &mut MemoryStorage, (key, value, version): &(Vec<u8>, Vec<u8>, Version)) -> bool {
-    let mutation = Mutation { key, value: Some(value), version: *version, expires_at: None };
+    let mutation = Mutation::new(key, Some(value), *version);
     store.apply(contract::token_of(key), &mutation, START).is_ok()
 }
 

@@ -20,7 +20,7 @@ mod sync {
     }
 }
 
-use gridkv_cluster::{NodeId, Timestamp, Token, Version};
+use gridkv_cluster::{NodeId, Timestamp, Token, ValueType, Version};
 
 use self::ring::{IndexReader, ReadIndex, Shape};
 use self::sync::{Arc, AtomicU64, Ordering};
@@ -33,7 +33,12 @@ fn publish(index: &mut ReadIndex, number: u64) {
     index.publish(
         TOKEN,
         b"",
-        Some(Record { value: &number.to_le_bytes(), version, expires_at: None }),
+        Some(Record {
+            value: &number.to_le_bytes(),
+            version,
+            expires_at: None,
+            value_type: ValueType::String,
+        }),
     );
 }
 

@@ -21,7 +21,7 @@
 //! - Slots keep 48 bits of a position. Each move of `oldest` turns the dead slots of one more bucket into ghosts, so
 //!   none is left when these bits repeat.
 
-use gridkv_cluster::{NodeId, Timestamp, Token, Version, WallTime};
+use gridkv_cluster::{NodeId, Timestamp, Token, ValueType, Version, WallTime};
 
 use super::sync::{Arc, AtomicU64, Ordering, Words, fence, zeros};
 use crate::backend::Record;
@@ -143,14 +143,15 @@ impl ReadIndex {
         IndexReader { shared: Arc::clone(&self.shared) }
     }
 
-    /// Offers readers the present record of a key, or that it has none.
+    /// Offers readers the present record of a key, or that it has none. Only strings are offered.
     ///
     /// A full index takes a key the second time, so that keys which are used once displace nothing.
     pub fn publish(&mut self, token: Token, key: &[u8], record: Option<Record<'_>>) {
         let value = record.map_or(&[][..], |record| record.value);
         let key_words = key.len().div_ceil(WORD_BYTES);
         let word_count = HEADER_WORDS + key_words + value.len().div_ceil(WORD_BYTES);
-        if word_count > ENTRY_WORDS_MAX.min(self.shared.words.len() / 2) {
+        let is_string = record.is_none_or(|record| record.value_type == ValueType::String);
+        if !is_string || word_count > ENTRY_WORDS_MAX.min(self.shared.words.len() / 2) {
             return;
         }
         let Some(way) = self.admit(token) else { return };

@@ -1,13 +1,13 @@
 use std::collections::BTreeMap;
 
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Token, ValueType, Version};
 
 use super::ring::Shape;
 use super::*;
 use crate::backend::Record;
 
 fn record(value: &[u8]) -> Record<'_> {
-    Record { value, version: Version::ZERO, expires_at: None }
+    Record { value, version: Version::ZERO, expires_at: None, value_type: ValueType::String }
 }
 
 fn token(number: u64) -> Token {

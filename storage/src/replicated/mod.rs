@@ -36,8 +36,8 @@ use rkyv::util::AlignedVec;
 
 use self::store::{Followers, Lack, View};
 use crate::backend::{
-    Applied, Durability, Error, LogPosition, Observer, ReadError, Reporting, Storage, StoreEvent,
-    Ticket,
+    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Storage,
+    StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
 
@@ -319,6 +319,14 @@ impl<S> Replicated<S> {
             self.followers.on_applied(token, mutation);
         }
         Ok(applied)
+    }
+
+    /// Changes a value in place, as [`Records::patch`](crate::Records::patch), and tells the followers. Returns whether
+    /// the store has done it.
+    #[inline]
+    pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
+        let record = self.store.patch(token, key, patch, now);
+        record.inspect(|record| self.followers.on_applied(token, &record.mutation(key))).is_some()
     }
 
     /// Applies several mutations as one, after [`Records::admit`](crate::Records::admit) has accepted them: see

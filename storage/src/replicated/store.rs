@@ -74,17 +74,17 @@ impl Records for View<'_> {
         token: Token,
         key: &'a [u8],
     ) -> Result<Option<Mutation<'a>>, Unready> {
-        let (value, version, expires_at) = match self.store.accepted(token, key) {
+        let (version, expires_at) = match self.store.accepted(token, key) {
             Accepted::Nothing => return Ok(None),
-            Accepted::Value(record) => (Some(record.value), record.version, record.expires_at),
-            Accepted::Deleted(version) => (None, version, None),
-            Accepted::Ended(version, expires_at) => (None, version, Some(expires_at)),
+            Accepted::Value(record) => return Ok(Some(record.mutation(key))),
+            Accepted::Deleted(version) => (version, None),
+            Accepted::Ended(version, expires_at) => (version, Some(expires_at)),
             Accepted::OnDisk(_) | Accepted::Unknown => {
                 *self.lack = Some(Lack::Record(token, key.to_vec()));
                 return Err(Unready::Busy);
             }
         };
-        Ok(Some(Mutation { key, value, version, expires_at }))
+        Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
     }
 
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready> {

@@ -96,7 +96,7 @@ impl World {
             is_whole: &|_| false,
             wall: START,
         };
-        let mutation = Mutation { key, value, version: version(number), expires_at: None };
+        let mutation = Mutation::new(key, value, version(number));
         let ask = Ask { request, epoch: EPOCH, kind };
         self.shard.ask(&mut self.clock, &context, source, token_of(key), ask, &mutation);
         self.take_answers();
@@ -375,7 +375,7 @@ fn followers_see_changes_at_their_durability() {
         world.shard.set_changes(log);
         let set = |key, number| {
             let (value, version) = (Some(&b"value"[..]), version(number));
-            (token_of(key), Mutation { key, value, version, expires_at: None })
+            (token_of(key), Mutation::new(key, value, version))
         };
         world.write(1, b"a", b"value", 3);
         for (token, mutation) in [set(b"a", 2), set(b"b", 4)] {

@@ -24,12 +24,9 @@ fn assert_is_whole(sequence: Sequence, bytes: &[u8]) {
 #[test]
 fn mutation_is_read_in_place() {
     let (mut log, reader) = sync_log(0);
-    let mutation = Mutation {
-        key: b"key",
-        value: Some(b"value"),
-        version: Version { timestamp: Timestamp(7), node: NodeId(3) },
-        expires_at: Some(WallTime::from_millis(9)),
-    };
+    let mutation =
+        Mutation::new(b"key", Some(b"value"), Version { timestamp: Timestamp(7), node: NodeId(3) })
+            .with_expiry(Some(WallTime::from_millis(9)));
     let mut bytes = AlignedVec::new();
     assert_eq!(reader.read(Sequence::FIRST, &mut bytes), Read::End);
     for number in 1..=10_000 {

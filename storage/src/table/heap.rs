@@ -39,7 +39,8 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 
 use gridkv_cluster::Mutation;
 
-use super::item::{Item, VALUE_ALIGNMENT, used_bytes, write_item};
+use super::item::{Item, VALUE_ALIGNMENT, patch_item, used_bytes, write_item};
+use crate::backend::Patch;
 use crate::processor::prefetch_line;
 
 /// Stamps are kept modulo this.
@@ -124,6 +125,11 @@ const fn cell_bytes(bytes: usize) -> usize {
 #[must_use]
 pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
     cell_bytes(used_bytes(mutation))
+}
+
+/// True when an item of `bytes` bytes may stay in a cell: it fits, and wastes little.
+const fn suits(bytes: usize, of_cell: usize) -> bool {
+    bytes <= of_cell && (of_cell - bytes <= of_cell / HOLE_SHARE || cell_bytes(bytes) == of_cell)
 }
 
 /// Layout of a page or of a large item.
@@ -353,13 +359,20 @@ impl Heap {
 
     /// Replaces an item, in place if its cell would be little larger than needed. The stamp stays.
     pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
-        let (bytes, cell_bytes) = (used_bytes(mutation), self.bytes_of(slot));
-        let is_near = bytes <= cell_bytes && cell_bytes - bytes <= cell_bytes / HOLE_SHARE;
-        if is_near || item_bytes(mutation) == cell_bytes {
+        if suits(used_bytes(mutation), self.bytes_of(slot)) {
             return self.write(slot, mutation);
         }
         self.free(slot);
         self.insert(mutation).with_stamp(slot.stamp())
+    }
+
+    /// Changes the value of an item in place, if its cell suits the new one. Returns whether it has.
+    pub(super) fn patch(&mut self, slot: HeapSlot, patch: Patch<'_>) -> bool {
+        let cell_bytes = self.bytes_of(slot);
+        assert!(!self.item(slot).is_tombstone(), "only a value is patched");
+        // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively. A size that suits a cell
+        // is at most the cell's.
+        unsafe { patch_item(self.address(slot), patch, |bytes| suits(bytes, cell_bytes)) }
     }
 
     /// Frees the cell of a slot.

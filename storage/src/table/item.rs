@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  short header, 12 bytes
-//!    word  63..3  timestamp              2  has_expiry   1  0   0  1
+//!    word  63..6  timestamp                5..3 type   2  has_expiry   1  0   0  1
 //!    lens  31..16 node   15..9 key_len   8..0 value_len; all ones = tombstone
 //!
 //!  long header, 20 bytes
-//!    word  35..20 node   19..3 key_len   2  has_expiry   1  1   0  1
+//!    word  38..23 node   22..6 key_len     5..3 type   2  has_expiry   1  1   0  1
 //!    lens  31..0  value_len; all ones = tombstone
 //!    timestamp, 8 bytes
 //!
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! The short header has room for keys of up to 127 bytes and values of up to 510 bytes, and for
-//! timestamps of the next thousand years. For longer records 8 bytes more matter little. The last
+//! timestamps before the year 2109. For longer records 8 bytes more matter little. The last
 //! bit of a cell tells an item from a [hole](super::heap).
 //!
 //! A tombstone with an expiry is a record that has ended and whose value was freed.
@@ -23,10 +23,11 @@
 //! begin at a multiple of 8, so that a service can use a large one in place, without a copy.
 
 use std::marker::PhantomData;
-use std::ptr::{copy_nonoverlapping, with_exposed_provenance};
+use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
 use std::slice;
 
-use gridkv_cluster::{Mutation, NodeId, Timestamp, Version, WallTime};
+use crate::backend::Patch;
+use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime};
 
 /// Longest key of an item, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 1 << 16;
@@ -36,7 +37,9 @@ pub(crate) const VALUE_LEN_MAX: usize = (1 << 30) - 2;
 const IS_ITEM: u64 = 1;
 const IS_LONG: u64 = 1 << 1;
 const HAS_EXPIRY: u64 = 1 << 2;
-const FLAG_BITS: u32 = 3;
+const TYPE_SHIFT: u32 = 3;
+const FLAG_BITS: u32 = TYPE_SHIFT + ValueType::BITS;
+const FLAG_MASK: u64 = (1 << FLAG_BITS) - 1;
 
 const SHORT_BYTES: usize = 12;
 const LONG_BYTES: usize = 20;
@@ -65,22 +68,44 @@ struct Header {
 }
 
 impl Header {
+    #[inline]
     fn of(mutation: &Mutation<'_>) -> Self {
-        let (key_len, node) = (mutation.key.len(), mutation.version.node.0);
-        assert!(key_len <= KEY_LEN_MAX);
-        let value_len = mutation.value.map(<[u8]>::len);
-        assert!(value_len.is_none_or(|len| len <= VALUE_LEN_MAX));
-        let value_len = value_len.map(|len| len as u32);
         let expiry = if mutation.expires_at.is_some() { HAS_EXPIRY } else { 0 };
-        let flags = IS_ITEM | expiry;
-        if is_short(mutation) {
+        let flags = IS_ITEM | expiry | u64::from(mutation.type_number()) << TYPE_SHIFT;
+        Self::new(flags, mutation.key.len(), mutation.value.map(<[u8]>::len), mutation.version)
+    }
+
+    #[inline]
+    fn new(flags: u64, key_len: usize, value_len: Option<usize>, version: Version) -> Self {
+        assert!(key_len <= KEY_LEN_MAX);
+        assert!(value_len.is_none_or(|len| len <= VALUE_LEN_MAX));
+        let is_short = fits_short(key_len, value_len.unwrap_or(0), version);
+        let (value_len, node) = (value_len.map(|len| len as u32), version.node.0);
+        if is_short {
             let lens = (key_len as u32) << SHORT_VALUE_BITS | value_len.unwrap_or(SHORT_TOMBSTONE);
-            let word = mutation.version.timestamp.0 << FLAG_BITS | flags;
+            let word = version.timestamp.0 << FLAG_BITS | flags;
             Self { word, lens: u32::from(node) << SHORT_NODE_SHIFT | lens }
         } else {
             let word = u64::from(node) << LONG_NODE_SHIFT | (key_len as u64) << FLAG_BITS;
             let lens = value_len.unwrap_or(LONG_TOMBSTONE);
             Self { word: word | flags | IS_LONG, lens }
+        }
+    }
+
+    /// Writes the header, with the timestamp of a long one.
+    ///
+    /// # Safety
+    ///
+    /// `base` must be valid for writes of [`Header::bytes`].
+    #[inline]
+    unsafe fn write(self, base: *mut u8, version: Version) {
+        // SAFETY: by the contract of the function.
+        unsafe {
+            base.cast::<u64>().write_unaligned(self.word);
+            base.add(8).cast::<u32>().write_unaligned(self.lens);
+            if self.is_long() {
+                base.add(SHORT_BYTES).cast::<u64>().write_unaligned(version.timestamp.0);
+            }
         }
     }
 
@@ -147,9 +172,13 @@ const fn is_short(mutation: &Mutation<'_>) -> bool {
         Some(value) => value.len(),
         None => 0,
     };
-    mutation.key.len() < 1 << SHORT_KEY_BITS
+    fits_short(mutation.key.len(), value_len, mutation.version)
+}
+
+const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool {
+    key_len < 1 << SHORT_KEY_BITS
         && value_len < SHORT_TOMBSTONE as usize
-        && mutation.version.timestamp.0 < 1 << (u64::BITS - FLAG_BITS)
+        && version.timestamp.0 < 1 << (u64::BITS - FLAG_BITS)
 }
 
 /// Bytes of the item of `mutation`.
@@ -175,12 +204,7 @@ pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
     // SAFETY: by the contract of the function, base is valid for the header, the expiry if there is
     // one, the key and the value, in this order, and apart from key and value.
     unsafe {
-        base.cast::<u64>().write_unaligned(header.word);
-        base.add(8).cast::<u32>().write_unaligned(header.lens);
-        if header.is_long() {
-            let timestamp = mutation.version.timestamp.0;
-            base.add(SHORT_BYTES).cast::<u64>().write_unaligned(timestamp);
-        }
+        header.write(base, mutation.version);
         if let Some(expires_at) = mutation.expires_at {
             let millis = expires_at.as_millis().to_le_bytes();
             copy_nonoverlapping(millis.as_ptr(), base.add(header.bytes()), EXPIRY_BYTES);
@@ -191,6 +215,36 @@ pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
             copy_nonoverlapping(value.as_ptr(), base.add(header.value_at()), value.len());
         }
     }
+}
+
+/// Changes the value of an item in place, if its header keeps its form and its new bytes `fit`. Returns whether it has.
+///
+/// # Safety
+///
+/// An item with a value must lie at `address`, and nothing else may use it. Its cell must have any size that `fits`.
+pub(super) unsafe fn patch_item(
+    address: usize,
+    patch: Patch<'_>,
+    fits: impl FnOnce(usize) -> bool,
+) -> bool {
+    // SAFETY: by the contract of the function; the header is copied before anything is written.
+    let old = unsafe { Item::at(address) }.header();
+    let flags = old.word & FLAG_MASK & !IS_LONG;
+    let new = Header::new(flags, old.key_len(), Some(patch.value_len), patch.version);
+    if new.is_long() != old.is_long() || !fits(new.value_at() + patch.value_len) {
+        return false;
+    }
+    let (base, len) =
+        (with_exposed_provenance_mut::<u8>(address), old.value_len().max(patch.value_len));
+    // SAFETY: the value begins at the same place, and both the old and the new one lie in the cell. The bytes behind
+    // the old one are written before they are lent.
+    unsafe {
+        let value = base.add(old.value_at());
+        value.add(old.value_len()).write_bytes(0, len - old.value_len());
+        (patch.apply)(slice::from_raw_parts_mut(value, len));
+        new.write(base, patch.version);
+    }
+    true
 }
 
 /// A reference to an item in a heap.
@@ -244,6 +298,11 @@ impl<'a> Item<'a> {
         Some(self.bytes(header.value_at(), header.value_len()))
     }
 
+    #[inline]
+    pub(crate) fn value_type(self) -> ValueType {
+        ValueType::of_number((self.header().word & FLAG_MASK) >> TYPE_SHIFT).unwrap_or_default()
+    }
+
     /// The version of the mutation that wrote the item.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the 16 bits of the node are meant")]
@@ -283,8 +342,14 @@ impl<'a> Item<'a> {
     }
 
     /// The item as the mutation that wrote it, with key and value borrowed from the heap.
-    pub(super) fn mutation(self) -> Mutation<'a> {
+    pub(crate) fn mutation(self) -> Mutation<'a> {
         let (version, expires_at) = (self.version(), self.expires_at());
-        Mutation { key: self.key(), value: self.value(), version, expires_at }
+        Mutation {
+            key: self.key(),
+            value: self.value(),
+            value_type: self.value_type(),
+            version,
+            expires_at,
+        }
     }
 }

@@ -33,6 +33,7 @@ mod tests;
 
 use std::num::{NonZeroU32, NonZeroU64};
 
+use crate::backend::Patch;
 use fastrand::Rng;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
@@ -274,12 +275,25 @@ impl Table {
         Place { slot, ..place }
     }
 
+    /// Changes the value at a place where it lies, if its cell suits the new one. Returns whether it has.
+    pub(crate) fn patch(&mut self, place: Place, patch: Patch<'_>) -> bool {
+        let before = self.item(place).payload_bytes();
+        if !self.items.heap.patch(place.slot, patch) {
+            return false;
+        }
+        self.totals.payload_bytes =
+            self.totals.payload_bytes - before + self.item(place).payload_bytes();
+        self.timestamp_max = self.timestamp_max.max(patch.version.timestamp);
+        self.directory.segment_mut(place.segment()).note_timestamp(patch.version.timestamp);
+        true
+    }
+
     /// Frees an item's value, and keeps its version and expiry.
     pub(crate) fn bury(&mut self, place: Place) {
         let item = self.item(place);
         let key = item.key().to_vec();
         let (version, expires_at) = (item.version(), item.expires_at());
-        self.overwrite(place, &Mutation { key: &key, value: None, version, expires_at });
+        self.overwrite(place, &Mutation::new(&key, None, version).with_expiry(expires_at));
     }
 
     pub(crate) fn remove(&mut self, place: Place) {

@@ -363,6 +363,11 @@ impl Segment {
         slot
     }
 
+    /// Notes the new timestamp of an item that was changed in place.
+    pub(super) fn note_timestamp(&mut self, timestamp: Timestamp) {
+        self.timestamp_max = self.timestamp_max.max(timestamp);
+    }
+
     /// Length of the next larger array.
     const fn array_len_next(&self) -> usize {
         let len = self.buckets.len();

@@ -47,7 +47,7 @@ fn table(token_of: fn(&[u8]) -> Token) -> Table {
 
 fn mutation(key: &[u8]) -> Mutation<'_> {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-    Mutation { key, value: Some(b"value"), version, expires_at: None }
+    Mutation::new(key, Some(b"value"), version)
 }
 
 fn fill(table: &mut Table, tokens: impl Iterator<Item = u64>) -> u64 {

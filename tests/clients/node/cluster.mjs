@@ -3,8 +3,13 @@
 // Says "ready" when all is well so far. Then a node is killed, and it goes on until a line comes in.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { createAdapter, createShardedAdapter } from "@socket.io/redis-adapter";
 import { Cluster } from "ioredis";
-import { createCluster } from "redis";
+import { createClient, createCluster } from "redis";
+import { Server } from "socket.io";
+import { io } from "socket.io-client";
 
 const [host, port] = [process.argv[2], Number(process.argv[3])];
 const keys = Array.from({ length: 300 }, (_, number) => `key:${number}`);
@@ -38,7 +43,37 @@ async function nodeRedis() {
   return store;
 }
 
+// Two servers, each at a node of its own: a browser at one gets what the other sends.
+async function socketIo(adapter, nodes) {
+  const servers = [];
+  for (const { host, port } of nodes.slice(0, 2)) {
+    const connect = () => createClient({ socket: { host, port } }).on("error", () => {}).connect();
+    const http = createServer().listen(0, "127.0.0.1");
+    await once(http, "listening");
+    servers.push(new Server(http, { adapter: adapter(await connect(), await connect()) }));
+  }
+  const browser = io(`http://127.0.0.1:${servers[1].httpServer.address().port}`);
+  // The adapter does not wait for its subscriptions.
+  const again = setInterval(() => servers[0].emit("news", { text: "hello" }), 20);
+  assert.deepEqual(await new Promise((heard) => browser.once("news", heard)), { text: "hello" });
+  clearInterval(again);
+  browser.close();
+}
+
+async function nearCache(nodes) {
+  const [reader, writer] = nodes.map(({ host, port }) => ({ socket: { host, port }, RESP: 3 }));
+  const cache = await createClient({ ...reader, clientSideCache: { ttl: 0 } }).on("error", () => {}).connect();
+  const other = await createClient(writer).on("error", () => {}).connect();
+  for (const value of ["1", "2", "3"]) {
+    await other.hSet("profile", "visits", value);
+    while ((await cache.hGet("profile", "visits")) !== value) await new Promise(setImmediate);
+  }
+}
+
 const stores = [await ioredis(), await nodeRedis()];
+await socketIo(createAdapter, stores[1].masters);
+await socketIo(createShardedAdapter, stores[1].masters);
+await nearCache(stores[1].masters);
 console.log("ready");
 
 // node-redis gives up what waits for a node when it finds out that this is gone: that is asked again.

@@ -3,6 +3,7 @@
 import sys
 import threading
 
+import celery
 import django
 import redis
 from django.conf import settings
@@ -94,7 +95,8 @@ def limits():
 
 def django_cache():
     backend = "django.core.cache.backends.redis.RedisCache"
-    settings.configure(CACHES={"default": {"BACKEND": backend, "LOCATION": URL}})
+    other = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL}
+    settings.configure(CACHES={"default": {"BACKEND": backend, "LOCATION": URL}, "other": other})
     django.setup()
     from django.core.cache import cache
 
@@ -107,6 +109,56 @@ def django_cache():
     assert cache.get_or_set("a", lambda: 7) == 7
 
 
+def django_redis():
+    from django.core.cache import caches
+
+    cache = caches["other"]
+    cache.set("user:1", 1, timeout=100)
+    assert cache.incr("user:1") == 2 and 0 < cache.ttl("user:1") <= 100 and cache.persist("user:1")
+    with cache.lock("turn", timeout=10):
+        assert cache.keys("user:*") == ["user:1"] and cache.delete_pattern("user:*") == 1
+    assert cache.hset("profile", "name", "Ada") == 1 and cache.hexists("profile", "name")
+    assert cache.hlen("profile") == 1 and cache.hdel("profile", "name") == 1
+
+
+def celery_results():
+    """The result is stored and published in one transaction, while its caller waits on the channel."""
+    waiter, worker = (celery.Celery(broker="memory://", backend=URL, set_as_current=False) for _ in range(2))
+    store = redis.Redis(port=PORT)
+
+    def work():
+        while not store.pubsub_channels("celery-task-meta-*"):
+            pass
+        worker.backend.mark_as_done("task", {"sum": 3})
+
+    threading.Thread(target=work, daemon=True).start()
+    result = waiter.AsyncResult("task")
+    assert result.get(timeout=30) == {"sum": 3}
+    result.forget()
+
+
+def spring_session():
+    """The commands of its default repository: save, a new id after login, save again, find, delete."""
+    store, (old, new) = redis.Redis(port=PORT), (f"spring:session:sessions:{it}" for it in "ab")
+    fields = {b"creationTime": b"\xac\xed\0\5", b"maxInactiveInterval": b"1800", b"sessionAttr:cart": b"x" * 3000}
+    store.execute_command("HMSET", old, *(word for pair in fields.items() for word in pair))
+    assert store.pexpireat(old, 4102444800000) and store.exists(old) and store.rename(old, new)
+    # An attribute is removed by an empty value.
+    store.execute_command("HMSET", new, "sessionAttr:cart", "")
+    assert store.hgetall(new) == {**fields, b"sessionAttr:cart": b""} and store.pexpiretime(new) == 4102444800000
+    assert store.delete(new) == 1 and store.hgetall(new) == {}
+
+
+def dotnet_cache():
+    """.NET's distributed cache writes three fields and an expiry: by a script, and since version 8 by a pipeline."""
+    store, names = redis.Redis(port=PORT), ["absexp", "sldexp", "data"]
+    script = "redis.call('HSET', KEYS[1], unpack(ARGV, 2)) redis.call('EXPIRE', KEYS[1], ARGV[1]) return 1"
+    assert store.register_script(script)(["entry"], [60, "absexp", -1, "sldexp", 600000000, "data", b"\0\1"]) == 1
+    assert store.hmget("entry", names) == [b"-1", b"600000000", b"\0\1"] and store.ttl("entry") > 0
+    pipe = store.pipeline(transaction=False).hset("entry", mapping=dict(zip(names, "123"))).expire("entry", 90)
+    assert pipe.hmget("entry", names[:2]).unlink("entry").execute() == [0, True, [b"1", b"2"], 1]
+
+
 commands(2)
 commands(3)
 keys_that_change(2)
@@ -115,4 +167,8 @@ increments_by_watching()
 locks()
 limits()
 django_cache()
+django_redis()
+celery_results()
+spring_session()
+dotnet_cache()
 print("well")

@@ -16,6 +16,7 @@ use super::event::Event;
 use super::options::Backend;
 use super::store;
 use super::world::World;
+use crate::history::shown;
 
 /// The time that it takes to reach all nodes.
 const ASKED_WITHIN: Duration = Duration::from_millis(20);
@@ -60,7 +61,8 @@ impl Backup {
     pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
         let restored = read_copies(&self.copies, self.window, &mut |mutation| {
-            let value = mutation.value.expect("only values are restored").to_vec();
+            let value =
+                shown(mutation.value_type, mutation.value.expect("only values are restored"));
             let has_ended = mutation.expires_at.is_some_and(|at| at <= self.cut.wall());
             let known = records.entry(mutation.key.to_vec()).or_default();
             if known.0 < mutation.version {

@@ -37,6 +37,7 @@ use gridkv_core::transaction::Transaction;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
+use crate::history::shown;
 use crate::shared_reads::SharedReads;
 
 /// Longest value, in bytes.
@@ -207,6 +208,7 @@ impl Core {
             durability: setup.durability,
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
+            changed: Rc::default(),
         };
         let replication = Some(ReplicationSetup {
             config,
@@ -358,7 +360,7 @@ impl Core {
         let (command, words) =
             (command_of(wrapped[0], || Some(wrapped[1])).expect("a known command"), &wrapped);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
-        let header = RequestHeader { command, protocol: Protocol::Resp3, token, level };
+        let header = RequestHeader { command, protocol: Protocol::Resp3, token, level, writer: 0 };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
             assert!(
@@ -650,7 +652,10 @@ impl Job for SimulatedCall {
     fn run(&mut self, shards: &mut Shards) {
         let shard = shards.of(self.token);
         self.found = Some(match &self.call {
-            Call::Get => shard.get(&self.key).map(|value| value.map(<[u8]>::to_vec)),
+            Call::Get => {
+                let found = shard.read_any(shard.key(&self.key));
+                found.map(|it| it.map(|it| shown(it.value_type, it.value)))
+            }
             Call::Set { value, expires_at } => {
                 let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
                 let options = SetOptions::default().with_expiry(expiry);

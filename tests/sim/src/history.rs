@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use gridkv_cluster::hash::Fields;
 use gridkv_cluster::replication::Level;
-use gridkv_cluster::{Instant, Version, WallTime};
+use gridkv_cluster::{Instant, ValueType, Version, WallTime};
 use gridkv_core::error::Outcome;
 
 use crate::driver::Called;
 use crate::effect::End;
+
+/// Length of the name of a field. With three of them, changes of a hash travel as differences.
+const FIELD_BYTES: usize = 1_400;
 
 /// The use of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +21,7 @@ pub(super) enum Class {
     Mixed,
     /// Writes at level linearizable, and reads at any level.
     Register,
-    /// Increments, and reads at level linearizable.
+    /// Increments, and reads at level linearizable. Those with odd numbers are hashes: see [`shown`].
     Counter,
 }
 
@@ -213,7 +217,9 @@ impl Operation {
 
     /// The words of the command, for an operation that depends on the old value.
     pub(super) fn words(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        let field = vec![b'a' + (self.client % 8) as u8; FIELD_BYTES];
         let words: Vec<&[u8]> = match (self.kind, &self.expected) {
+            (Kind::Increment, _) if self.is_on_hash() => vec![b"HINCRBY", key, &field, b"1"],
             (Kind::Increment, _) => vec![b"INCR", key],
             (Kind::Append, _) => vec![b"APPEND", key, &self.value],
             (Kind::CompareAndSet, Some(expected)) => {
@@ -239,6 +245,15 @@ impl Operation {
             let digits = std::str::from_utf8(digits.expect("an integer")).expect("digits");
             digits.parse::<usize>().expect("an integer")
         };
+        self.ending = Ending::Acknowledged(None);
+        // The reply tells nothing of the other fields.
+        if self.is_on_hash() {
+            if reply.starts_with(b"-") {
+                assert!(reply.ends_with(b"upgraded\r\n"), "{}", reply.escape_ascii());
+                self.ending = Ending::NotApplied;
+            }
+            return;
+        }
         self.before = Some(match self.kind {
             Kind::Increment => match number() - 1 {
                 0 => Before::Exactly(None),
@@ -251,13 +266,30 @@ impl Operation {
                 Before::Exactly(Some(reply[end + 2..reply.len() - 2].to_vec()))
             }
         });
-        self.ending = Ending::Acknowledged(None);
+    }
+
+    const fn is_on_hash(&self) -> bool {
+        matches!(self.kind, Kind::Increment) && self.key % 2 == 1
     }
 
     /// True when the operation may have changed something, and its result is unknown.
     pub(super) fn is_uncertain(&self) -> bool {
         self.kind != Kind::Read && matches!(self.ending, Ending::None | Ending::Unknown)
     }
+}
+
+/// A value as properties see it. In a hash each client counts in a field of its own, and the value is their sum: so a
+/// change that loses another client's field is a lost increment.
+pub(super) fn shown(value_type: ValueType, value: &[u8]) -> Vec<u8> {
+    if value_type == ValueType::String {
+        return value.to_vec();
+    }
+    Fields::of(value)
+        .live(WallTime::EPOCH)
+        .map(|it| number(it.value))
+        .sum::<u64>()
+        .to_string()
+        .into_bytes()
 }
 
 /// The number in a counter's value.

@@ -206,6 +206,23 @@ fn token_of(key: &[u8]) -> Token {
     token_key().token(key)
 }
 
+/// Places in the code that many runs together have to reach.
+const REQUIRED_PROBES: &[&str] = &[
+    "adopt",
+    "two uncertain tries",
+    "overtaken read",
+    "overtaken accept",
+    "raised floor",
+    "unsure below the floor",
+    "accept without a promise",
+    "epoch change inside a round",
+    "mark during an excerpt",
+    "write made again",
+    "delta applied",
+    "delta without its base",
+    "newest value was left out",
+];
+
 /// Checks that a batch of `seed_count` seeds has covered enough events to be useful.
 ///
 /// # Panics
@@ -260,20 +277,8 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     for kind in ["Read", "Write", "Delete", "Increment", "Append", "SetIfAbsent", "CompareAndSet"] {
         at_least(&format!("operations: {kind}"), seed_count * 5);
     }
-    let required = [
-        "adopt",
-        "two uncertain tries",
-        "overtaken read",
-        "overtaken accept",
-        "raised floor",
-        "unsure below the floor",
-        "accept without a promise",
-        "epoch change inside a round",
-        "mark during an excerpt",
-        "write made again",
-    ];
     // Some of these probes are reached in one of ten runs only.
-    for name in required.into_iter().filter(|_| seed_count >= 200) {
+    for name in REQUIRED_PROBES.iter().filter(|_| seed_count >= 200) {
         at_least(&format!("probe: {name}"), 1);
     }
     for level in ["One", "Quorum", "All", "Count", "Linearizable"] {

@@ -37,6 +37,15 @@ fn linearizable(engine: &Engine) -> Handle {
 /// Checks that calls return the same as on a single node, on whichever node they run.
 fn use_both(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
+    let hashes = [one, other].map(|it| it.hash(format!("{key}:hash")));
+    assert_eq!(
+        (first.wait(hashes[0].set("a", "1")), second.wait(hashes[1].increment("a", 2))),
+        (Ok(true), Ok(3))
+    );
+    assert_eq!(
+        (first.wait(hashes[0].delete("a")), second.wait(hashes[1].get("a"))),
+        (Ok(true), Ok(None))
+    );
     let absent = SetOptions::default().with_condition(Condition::Absent);
     assert!(matches!(first.set_with(key, "7", absent.clone()), Ok(SetOutcome::Written(_))));
     assert_eq!(second.set_with(key, "8", absent.clone()), Ok(SetOutcome::ConditionFailed));

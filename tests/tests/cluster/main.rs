@@ -14,6 +14,8 @@ mod embedded;
 mod face;
 mod faults;
 mod forming;
+mod hashes;
+mod messages;
 mod moves;
 mod readiness;
 mod reference;

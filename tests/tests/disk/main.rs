@@ -7,6 +7,7 @@ mod data_directory;
 mod data_ring;
 mod disk_reads;
 mod durability;
+mod hashes;
 mod interval;
 mod offline;
 mod persistence;

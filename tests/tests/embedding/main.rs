@@ -5,6 +5,7 @@ mod changes;
 mod closures;
 mod cores;
 mod embedded;
+mod hashes;
 mod keyspaces;
 mod local_core;
 mod on_cores;

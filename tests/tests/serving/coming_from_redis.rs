@@ -23,7 +23,7 @@ fn import_names_what_it_leaves_out() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
     let ended = run(command(&["import", file, "--to", &address]));
     assert!(ended.status.success(), "{ended:?}");
-    let said = "5 keys were written; left out: 1 in database 3, 1 of type hash, 1 of type list, \
+    let said = "6 keys were written; left out: 1 in database 3, 1 of type list, \
                 2 of type set, 1 of type sorted set, 1 of type stream\n";
     assert_eq!(ended.out, said);
     let mut client = node.connect();
@@ -38,7 +38,7 @@ fn import_names_what_it_leaves_out() {
         assert_eq!(client.call(&["GET", key]), bulk(value));
     }
     assert_eq!(client.ask("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
-    assert_eq!(client.ask("DBSIZE"), Value::Integer(5));
+    assert_eq!(client.ask("DBSIZE"), Value::Integer(6));
     let ended = run(command(&["import", file, "--to", &address, "--database", "3"]));
     assert!(ended.out.starts_with("1 keys were written; "), "{ended:?}");
     let ended = run(command(&["import", "/dev/null", "--to", &address]));
@@ -69,7 +69,7 @@ fn dump_is_restored_on_another_core() {
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
     let ended = import(&node, Path::new(VALKEY_FILE));
-    let said = "4 keys were written; left out: 1 in database 3, 1 of type hash, 1 of type list, \
+    let said = "5 keys were written; left out: 1 in database 3, 1 of type list, \
                 1 libraries of functions (mylib)\n";
     assert_eq!(ended.out, said, "{ended:?}");
     let mut client = node.connect();
@@ -107,11 +107,11 @@ fn commands_behind_a_dump_are_imported() {
         lines.iter().flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
     };
     let tail =
-        commands(&["SELECT 0", "INCR number", "HSET h f v", "DEL greeting", "SELECT 3", "SET x y"]);
+        commands(&["SELECT 0", "INCR number", "LPUSH l v", "DEL greeting", "SELECT 3", "SET x y"]);
     let dump = std::fs::read(VALKEY_FILE).unwrap();
     std::fs::write(&path, [&dump[..], &tail, b"*2\r\n$3\r\nDE"].concat()).unwrap();
-    let said = "4 keys were written, and 2 commands behind them; left out: 1 HSET commands, \
-                1 commands in database 3, 1 in database 3, 1 of type hash, 1 of type list, \
+    let said = "5 keys were written, and 2 commands behind them; left out: 1 LPUSH commands, \
+                1 commands in database 3, 1 in database 3, 1 of type list, \
                 1 libraries of functions (mylib), the last command, which the file has only in part\n";
     assert_eq!(import(&node, &path).out, said);
     assert_eq!(client.ask("GET number"), bulk("12346"));
@@ -122,6 +122,15 @@ fn commands_behind_a_dump_are_imported() {
     let ended = import(&node, &path);
     assert_eq!(ended.out, "0 keys were written, and 1 commands behind them\n", "{ended:?}");
     assert_eq!(client.ask("EXISTS early late own"), Value::Integer(2));
+    // Two sessions whose first expiry has passed by now; one was prolonged in time.
+    let session =
+        |key| [format!("HSET {key} a 1"), format!("PEXPIREAT {key} 9"), format!("HSET {key} b 2")];
+    let lines = [session("over"), session("kept")].concat();
+    let lines: Vec<&str> =
+        lines.iter().map(String::as_str).chain(["PEXPIREAT kept 4102444800000"]).collect();
+    std::fs::write(&path, commands(&lines)).unwrap();
+    import(&node, &path);
+    assert_eq!([client.say("EXISTS over"), client.say("HLEN kept")], ["0", "2"]);
     node.stop();
 }
 
@@ -134,7 +143,13 @@ fn oversized_values_are_named_and_skipped() {
     writer.begin(&mut file);
     for number in 0..2_000 {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };
-        writer.entry(&mut file, format!("key:{number}").as_bytes(), &vec![b'v'; len], None);
+        let record = gridkv::Versioned::new(vec![b'v'; len], gridkv::Version::ZERO, None);
+        writer.entry(
+            &mut file,
+            format!("key:{number}").as_bytes(),
+            &record,
+            gridkv::WallTime::EPOCH,
+        );
     }
     writer.end(&mut file);
     std::fs::write(&path, file).unwrap();

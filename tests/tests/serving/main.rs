@@ -6,6 +6,8 @@ mod commands;
 mod fuzz;
 mod largest;
 mod memory;
+mod messages;
+mod near_caches;
 mod observing;
 mod pipelines;
 mod program;

@@ -83,17 +83,13 @@ fn subscribing_without_a_source_is_refused() {
     silent.stop();
     let node = node(SHAPES[0]);
     let mut client = node.connect();
-    for channel in ["news", "__keyspace@1__:k"] {
-        let refusal = client.ask_error(&format!("SUBSCRIBE {channel}"));
-        assert!(refusal.contains(channel) && refusal.contains("__keyspace@0__:KEY"), "{refusal}");
-    }
-    // Each change is compared with all subscriptions of a client, so they are bounded.
+    // Each change is compared with all patterns of a client, so they are bounded.
     let mut greedy = node.connect();
     greedy.ask("HELLO 3");
     for number in 0..1_024 {
         let _ = greedy.ask(&format!("PSUBSCRIBE __keyspace@0__:{number}*"));
     }
-    assert!(greedy.ask_error("SUBSCRIBE __keyevent@0__:set").contains("1024"));
+    assert!(greedy.ask_error("PSUBSCRIBE more*").contains("1024"));
     client.ask("MULTI");
     assert!(client.ask_error("SUBSCRIBE __keyevent@0__:set").contains("not allowed"));
     node.stop();
@@ -103,7 +99,7 @@ fn subscribing_without_a_source_is_refused() {
 fn user_hears_of_keys_that_it_may_read() {
     let node = node(SHAPES[1]);
     let (mut client, mut app) = (node.connect(), node.connect());
-    assert_eq!(client.ask("ACL SETUSER app on >word ~app:* +@all"), ok());
+    assert_eq!(client.ask("ACL SETUSER app on >word ~app:* &* +@all"), ok());
     assert_eq!(app.ask("AUTH app word"), ok());
     app.ask("PSUBSCRIBE *");
     // Keys of one core are reported in order.
@@ -143,7 +139,7 @@ fn lagging_subscriber_is_cut_off() {
 fn hard_patterns_end_only_their_subscription() {
     let node = Node::open(builder(SHAPES[0]).change_log(8 << 20));
     let (mut client, mut app, mut greedy) = (node.connect(), node.connect(), node.connect());
-    assert_eq!(client.ask("ACL SETUSER tenant on nopass ~* +@all -@dangerous"), ok());
+    assert_eq!(client.ask("ACL SETUSER tenant on nopass ~* &* +@all -@dangerous"), ok());
     assert_eq!(greedy.ask("AUTH tenant x"), ok());
     app.ask("PSUBSCRIBE __keyspace@0__:app:*");
     for number in 0..1_000 {

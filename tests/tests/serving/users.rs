@@ -238,7 +238,7 @@ fn subscribers_follow_changes_of_their_user() {
         client
     };
     for user in ["kept", "gone"] {
-        assert_eq!(admin.ask(&format!("ACL SETUSER {user} on nopass ~a* +@all")), ok());
+        assert_eq!(admin.ask(&format!("ACL SETUSER {user} on nopass ~a* &* +@all")), ok());
     }
     let (mut kept, mut gone, mut idle) = (listen("kept"), listen("gone"), node.connect());
     assert_eq!(idle.ask("AUTH gone x"), ok());

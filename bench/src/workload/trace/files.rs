@@ -38,6 +38,7 @@ fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
         };
         match entry.value {
             Value::String(value) => _ = builder.key(&entry.key, Some(len_of(&value)), true),
+            Value::Hash(_) => builder.leave_out("of type hash"),
             Value::Other(kind) => builder.leave_out(&format!("of type {kind}")),
         }
     }

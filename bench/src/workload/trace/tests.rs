@@ -85,7 +85,8 @@ fn header_names_operations_and_sizes() {
 fn dump_gives_keys_and_its_log_requests() {
     let (mut writer, mut file) = (Writer::default(), Vec::new());
     writer.begin(&mut file);
-    writer.entry(&mut file, b"k", b"12345", None);
+    let record = gridkv::Versioned::new(b"12345".to_vec(), gridkv::Version::ZERO, None);
+    writer.entry(&mut file, b"k", &record, gridkv::WallTime::EPOCH);
     writer.end(&mut file);
     assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
     file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");

@@ -8,18 +8,22 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::super::expiry;
-use super::super::op::{Common, Computed, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
+use super::super::op::{
+    Common, Computed, Level, OpId, Outcome, Rank, ReplicaCopy, Status, Targets, Why,
+};
 use super::super::quorum::Quorum;
 use super::super::round::{Phase, Round, RoundProgress};
 use super::AGAIN;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
 use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
+use crate::hash::delta;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
 use crate::time::{Now, WallTime};
 use crate::topology::replica_set::ReplicaSet;
+use crate::wire::VERSION_HASHES;
 use crate::wire::message::{Ask, AskKind, Reply, ReplyKind, encode_key};
 
 /// The longest pause before a retry.
@@ -179,11 +183,32 @@ impl Coordinator {
         };
         let mut targets = std::mem::take(&mut round.targets);
         let ask = Ask { request, epoch: targets.since(), kind };
-        self.send_to(&mut targets, ask, mutation);
+        let brief = self.brief_form(id, kind, &targets, &mutation);
+        self.send_to(&mut targets, ask, mutation, brief);
         if targets.wants_again() {
             self.retries.add(now.at + AGAIN, id);
         }
         self.rounds.get_mut(&id).expect("the round is open").targets = targets;
+    }
+
+    /// The request of a round in a form that spares the bytes of a large hash.
+    fn brief_form(
+        &self,
+        id: OpId,
+        kind: AskKind,
+        targets: &Targets,
+        whole: &Archive,
+    ) -> Option<(AskKind, Archive)> {
+        let view = self.view.as_ref().filter(|view| view.topology.version >= VERSION_HASHES)?;
+        let round = &self.rounds[&id];
+        if kind == AskKind::Prepare {
+            let has_copy = view.serves && targets.status(view.own?).is_some();
+            return (has_copy && round.tries == 1)
+                .then(|| (AskKind::PrepareBrief, Rc::clone(whole)));
+        }
+        let [base, new] = [round.base_record()?, whole]
+            .map(|it| mutation::access(it).expect("a local archive is valid"));
+        Some((AskKind::AcceptDelta, delta::between(&base, &new)?))
     }
 
     pub(super) fn on_round_answer(
@@ -212,6 +237,29 @@ impl Coordinator {
                 let charge = charge_for(&self.account, record.as_ref());
                 round.on_promise(ReplicaCopy { from, rank, is_sure, record, charge })
             }
+            ReplyKind::PromisedBrief { is_sure } => {
+                let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
+                round.on_promise(ReplicaCopy { from, rank, is_sure, record: None, charge: None })
+            }
+            ReplyKind::BaseMissing => {
+                let Some(mutation) =
+                    round.proposed.clone().filter(|_| round.phase == Phase::Accepting)
+                else {
+                    return;
+                };
+                let ask = Ask {
+                    request: reply.request,
+                    epoch: round.targets.since(),
+                    kind: AskKind::Accept,
+                };
+                let to = smallvec::smallvec![from];
+                return self.outputs.push_back(CoordinatorOutput::Send {
+                    to,
+                    ask,
+                    mutation,
+                    brief: None,
+                });
+            }
             ReplyKind::Accepted => round.on_accepted(from),
             _ => match status {
                 Some(status) => round.on_failure(from, status),
@@ -228,6 +276,15 @@ impl Coordinator {
         match progress {
             RoundProgress::Pending => {}
             RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
+            RoundProgress::LacksValue => {
+                // This node's own replica mostly has it, and is about to answer.
+                let own = self.view.as_ref().and_then(|view| view.own);
+                if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Asked) {
+                    self.retries.add(now.at + AGAIN, id);
+                } else {
+                    self.retry_round(now, id);
+                }
+            }
             RoundProgress::Adopt(record) => {
                 let ballot = self.rounds[&id].ballot;
                 self.propose(now, id, Draft::from(record).stamp(ballot));
@@ -259,6 +316,11 @@ impl Coordinator {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         match round.phase {
             Phase::Pausing => self.try_round(now, id),
+            Phase::Preparing if round.lacks_value => {
+                probe!(true, "newest value was left out");
+                round.start_over();
+                self.try_round(now, id);
+            }
             Phase::Preparing => {
                 let key = Rc::new(encode_key(&round.common.key, round.ballot));
                 self.send_round(now, id, key);

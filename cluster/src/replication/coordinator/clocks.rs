@@ -175,6 +175,6 @@ impl Coordinator {
         self.skew.mark(id, now.at);
         let ask = Ask { request: request_of(id, 0), epoch: view.epoch(), kind: AskKind::Clock };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
-        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
+        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }
 }

@@ -79,7 +79,7 @@ impl Coordinator {
             self.stats.caught_up += 1;
             let ask = Ask { request: request_of(id, 0), epoch, kind: AskKind::Repair };
             let (to, mutation) = ([peer].into_iter().collect(), Rc::new(entry.clone()));
-            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
         }
         self.end_event();
     }

@@ -88,6 +88,8 @@ pub enum CoordinatorOutput {
         ask: Ask,
         /// The archived mutation of the request.
         mutation: Archive,
+        /// A shorter request with the same effect, which other nodes than this one may get in its place.
+        brief: Option<(AskKind, Archive)>,
     },
     /// A read has ended with this record.
     Record {
@@ -409,7 +411,7 @@ impl Coordinator {
         };
         let mut targets = std::mem::take(targets);
         let ask = Ask { request: request_of(id, attempt), epoch: targets.since(), kind };
-        self.send_to(&mut targets, ask, mutation);
+        self.send_to(&mut targets, ask, mutation, None);
         let again = targets.wants_again();
         match self.ops.get(id) {
             Some(Entry::Write(write)) => write.targets = targets,
@@ -422,7 +424,13 @@ impl Coordinator {
     }
 
     /// Sends to the reachable targets that were not asked yet.
-    fn send_to(&mut self, targets: &mut Targets, ask: Ask, mutation: Archive) {
+    fn send_to(
+        &mut self,
+        targets: &mut Targets,
+        ask: Ask,
+        mutation: Archive,
+        brief: Option<(AskKind, Archive)>,
+    ) {
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
             let is_reachable = self.view.as_ref().is_some_and(|view| view.reachable.contains(node));
@@ -435,7 +443,7 @@ impl Coordinator {
             }
         }
         if !to.is_empty() {
-            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief });
         }
     }
 

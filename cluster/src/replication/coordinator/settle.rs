@@ -149,6 +149,6 @@ impl Coordinator {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.repairs += to.len() as u64;
         let ask = Ask { request: 0, epoch: read.targets.since(), kind: AskKind::Repair };
-        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation });
+        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }
 }

@@ -184,7 +184,7 @@ impl Cluster {
             outputs.extend(std::iter::from_fn(|| node.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                CoordinatorOutput::Send { to, ask, mutation } => {
+                CoordinatorOutput::Send { to, ask, mutation, .. } => {
                     for to in to {
                         let sent = Sent::Ask(ask, Rc::clone(&mutation));
                         self.wire.push_back((at, to, sent));

@@ -96,11 +96,11 @@ fn version(number: u64) -> Version {
 
 /// The key with a value, at version `number`.
 fn put(value: &[u8], number: u64) -> Mutation<'_> {
-    Mutation { key: b"k", value: Some(value), version: version(number), expires_at: None }
+    Mutation::new(b"k", Some(value), version(number))
 }
 
 fn ballot(number: u64) -> Mutation<'static> {
-    Mutation { key: b"k", value: None, version: version(number), expires_at: None }
+    Mutation::new(b"k", None, version(number))
 }
 
 fn outbid(number: u64) -> ReplyKind {

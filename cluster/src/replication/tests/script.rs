@@ -130,7 +130,7 @@ impl Script {
                 CoordinatorOutput::Send { to, ask, .. } if ask.kind == AskKind::Clock => {
                     self.clocks_asked.extend(to.iter().map(|node| (*node, ask.request)));
                 }
-                CoordinatorOutput::Send { to, ask, mutation } => {
+                CoordinatorOutput::Send { to, ask, mutation, .. } => {
                     self.asked.push((to.to_vec(), ask, mutation));
                 }
                 CoordinatorOutput::Record { op, record } => {
@@ -251,7 +251,7 @@ pub(super) fn found() -> ReplyKind {
 /// A record of a key, with a small version number.
 pub(super) fn record<'a>(key: &'a [u8], value: &'a [u8], version: u64) -> Mutation<'a> {
     let version = Version { timestamp: Timestamp(version), node: NodeId(7) };
-    Mutation { key, value: Some(value), version, expires_at: None }
+    Mutation::new(key, Some(value), version)
 }
 
 pub(super) fn proposed(archive: &Archive) -> Mutation<'_> {

@@ -16,11 +16,13 @@ pub enum Reason {
     Command,
     /// A key is not allowed, or not for this use.
     Key,
+    /// A channel or a pattern is not allowed.
+    Channel,
 }
 
 impl Reason {
     /// In the order of their counters.
-    pub const ALL: [Self; 3] = [Self::Login, Self::Command, Self::Key];
+    pub const ALL: [Self; 4] = [Self::Login, Self::Command, Self::Key, Self::Channel];
 
     /// Redis' name for it.
     pub const fn name(self) -> &'static str {
@@ -28,6 +30,7 @@ impl Reason {
             Self::Login => "auth",
             Self::Command => "command",
             Self::Key => "key",
+            Self::Channel => "channel",
         }
     }
 }
@@ -65,6 +68,7 @@ impl Denied {
     pub fn sentence(&self, user: &User) -> String {
         match self.reason {
             Reason::Key => "No permissions to access a key".to_owned(),
+            Reason::Channel => "No permissions to access a channel".to_owned(),
             _ => format!(
                 "User {} has no permissions to run the '{}' command",
                 user.name, self.object
@@ -76,6 +80,7 @@ impl Denied {
     pub fn failure_at_exec(&self) -> Failure {
         let reason = match self.reason {
             Reason::Key => "no permission to touch the specified keys",
+            Reason::Channel => "no permission to access one of the channels used as arguments",
             _ => "no permission to execute the command or subcommand",
         };
         Failure::text(format!(

@@ -1,4 +1,4 @@
-//! A user, with the right to send commands and to use keys, by the rules of Redis' ACL as far as strings need them.
+//! A user, with the right to send commands and to use keys, by the rules of Redis' ACL as far as they apply.
 
 pub mod denied;
 pub mod rules;
@@ -9,6 +9,7 @@ use self::denied::{Denied, Reason};
 use self::rules::{KeyRule, Permissions, Selector, group};
 use crate::commands::Command;
 use crate::commands::scope::Rights;
+use crate::pubsub::TopicKind;
 
 /// The user of connections that have not authenticated.
 pub const DEFAULT: &str = "default";
@@ -30,7 +31,7 @@ pub struct User {
     pub root: Selector,
     /// Further rights: one selector has to allow all of a request.
     pub selectors: Vec<Selector>,
-    /// Whether it has all rights: checked for each request.
+    /// Whether it has all commands and keys: checked for each request.
     is_free: bool,
 }
 
@@ -80,7 +81,11 @@ impl User {
         let mut user = Self::new(DEFAULT);
         user.is_on = true;
         user.set_password(password);
-        user.root = Selector { permissions: Permissions::all(), keys: vec![KeyRule::all()] };
+        user.root = Selector {
+            permissions: Permissions::all(),
+            keys: vec![KeyRule::all()],
+            channels: vec!["*".to_owned()],
+        };
         user.is_free = true;
         user
     }
@@ -98,10 +103,20 @@ impl User {
         self.is_on && (self.needs_no_password || found)
     }
 
-    /// Whether it has all rights.
+    /// Whether it has all commands and keys. Channels are apart: few users that have these need any.
     #[inline]
     pub const fn is_free(&self) -> bool {
         self.is_free
+    }
+
+    /// Whether it has all channels, too.
+    pub fn has_all_rights(&self) -> bool {
+        self.is_free && self.root.has_all_channels()
+    }
+
+    /// Whether it may keep a subscription.
+    pub fn may_hear(&self, kind: TopicKind, name: &[u8]) -> bool {
+        std::iter::once(&self.root).chain(&self.selectors).any(|it| it.allows_channel(kind, name))
     }
 
     /// Checks that it may send a request.
@@ -111,7 +126,7 @@ impl User {
             match selector.check(command, words) {
                 Ok(()) => return Ok(()),
                 // A selector that allows the command has come nearest.
-                Err(its) if its.reason == Reason::Key => denied = its,
+                Err(its) if its.reason != Reason::Command => denied = its,
                 Err(_) => {}
             }
         }
@@ -212,7 +227,7 @@ mod tests {
 
     #[test]
     fn foreign_rules_change_no_right() {
-        let rules = "+get +hget +@hash -swapdb +xinfo|stream +script|kill +json.get";
+        let rules = "+get +lpush +@list -swapdb +xinfo|stream +script|kill +json.get";
         let user = user(rules);
         let allowed =
             crate::commands::table::all().iter().filter(|it| user.root.permissions.has(it));
@@ -225,7 +240,7 @@ mod tests {
     fn user_description_round_trips() {
         for rules in [
             "on >secret ~a* %R~b* +@all -@admin +config|get",
-            "on +get ~x (+set ~b*) ( ) (+append +hget %W~a*)",
+            "on +get ~x (+set ~b*) ( ) (+append +hget %W~a* &news.* &b)",
             "off nopass allkeys allcommands",
             "on +get +set -@all +@string -append resetkeys ~x",
         ] {

@@ -8,6 +8,7 @@ use crate::commands::absent::is_foreign;
 use crate::commands::table::{all, place_of};
 use crate::commands::{Command, Flag, Run};
 use crate::glob;
+use crate::pubsub::TopicKind;
 
 /// A pattern for keys that a user may read or write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,6 +123,7 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
         (_, "command" | "wait" | "waitaof" | "asking" | "readonly" | "readwrite") => "@connection",
         (_, "flushall" | "flushdb" | "dbsize") | ("generic", _) => "@keyspace",
         ("string", _) => "@string",
+        ("hash", _) => "@hash",
         ("bitmap", _) => "@bitmap",
         ("connection", _) => "@connection",
         ("pubsub", _) => "@pubsub",
@@ -193,11 +195,13 @@ pub fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>
 pub struct Selector {
     pub(crate) permissions: Permissions,
     pub(crate) keys: Vec<KeyRule>,
+    /// Patterns of channels; only `*` for all.
+    pub(crate) channels: Vec<String>,
 }
 
 impl Selector {
     pub(crate) fn none() -> Self {
-        Self { permissions: Permissions::none(), keys: Vec::new() }
+        Self { permissions: Permissions::none(), keys: Vec::new(), channels: Vec::new() }
     }
 
     pub(crate) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
@@ -209,7 +213,26 @@ impl Selector {
                 return Err(Denied::new(Reason::Key, key));
             }
         }
-        Ok(())
+        let (kind, names) = command.channels_of(words);
+        let denied = names.iter().find(|name| !self.allows_channel(kind, name));
+        denied.map_or(Ok(()), |name| Err(Denied::new(Reason::Channel, name)))
+    }
+
+    pub(crate) fn has_all_channels(&self) -> bool {
+        self.channels == ["*"]
+    }
+
+    /// A pattern has to stand in a rule as it is.
+    pub(crate) fn allows_channel(&self, kind: TopicKind, name: &[u8]) -> bool {
+        let allows = |rule: &[u8]| {
+            if kind == TopicKind::Pattern { rule == name } else { glob::matches(rule, name) }
+        };
+        self.has_all_channels() || self.channels.iter().any(|rule| allows(rule.as_bytes()))
+    }
+
+    /// Its patterns of channels, as `ACL GETUSER` shows them.
+    pub fn channel_rules(&self) -> String {
+        self.channels.iter().map(|rule| format!("&{rule}")).collect::<Vec<_>>().join(" ")
     }
 
     /// Its rules about commands, as `ACL GETUSER` shows them.
@@ -233,8 +256,10 @@ impl Selector {
             "resetkeys" => self.keys.clear(),
             "allcommands" => self.permissions = Permissions::all(),
             "nocommands" => self.permissions = Permissions::none(),
-            // There are no channels and no databases to restrict.
-            "allchannels" | "resetchannels" | "alldbs" => {}
+            "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
+            "resetchannels" => self.channels.clear(),
+            // There are no other databases.
+            "alldbs" => {}
             _ => return self.apply_sign(rule),
         }
         Ok(())
@@ -248,7 +273,12 @@ impl Selector {
         }
         match sign {
             '+' | '-' => return self.permissions.apply(sign == '+', rest),
-            '&' => {}
+            '&' if self.has_all_channels() => {
+                return Err("Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
+                    have any effect. Try 'resetchannels' to start with an empty list of channels".to_owned());
+            }
+            '&' if self.channels.iter().any(|known| known == rest) => {}
+            '&' => self.channels.push(rest.to_owned()),
             '~' | '%' => {
                 let (access, pattern) = rule.split_once('~').ok_or_else(syntax)?;
                 let access = access.to_ascii_uppercase();
@@ -274,7 +304,11 @@ impl Selector {
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.keys.iter().try_for_each(|rule| write!(f, "{rule} "))?;
-        write!(f, "&* {}", self.permissions)
+        if !self.has_all_channels() {
+            f.write_str("resetchannels ")?;
+        }
+        self.channels.iter().try_for_each(|rule| write!(f, "&{rule} "))?;
+        write!(f, "{}", self.permissions)
     }
 }
 

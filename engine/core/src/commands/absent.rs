@@ -3,7 +3,7 @@
 use super::table::all;
 
 /// What they are about, with their names.
-const FAMILIES: [(&str, &str); 8] = [
+const FAMILIES: [(&str, &str); 6] = [
     (
         "lists",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
@@ -13,11 +13,6 @@ const FAMILIES: [(&str, &str); 8] = [
         "sets",
         "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER SMOVE SPOP SRANDMEMBER \
          SREM SSCAN SUNION SUNIONSTORE",
-    ),
-    (
-        "hashes",
-        "HDEL HEXISTS HEXPIRE HEXPIREAT HEXPIRETIME HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET \
-         HMSET HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HRANDFIELD HSCAN HSET HSETEX HSETNX HSTRLEN HTTL HVALS",
     ),
     (
         "sorted sets",
@@ -37,7 +32,6 @@ const FAMILIES: [(&str, &str); 8] = [
          GEOSEARCHSTORE",
     ),
     ("estimates of counts", "PFADD PFCOUNT PFMERGE"),
-    ("messages", "PUBLISH PUBSUB SPUBLISH SSUBSCRIBE SUNSUBSCRIBE"),
 ];
 
 /// What a command is about that Redis has and this store does not keep.
@@ -49,8 +43,8 @@ pub fn family_of(name: &str) -> Option<&'static str> {
 /// The other commands and categories that only Redis 8 or Valkey 9 have.
 const OTHERS: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
-    arring arscan arseek arset bgrewriteaof client|caching client|capa client|getredir client|import-source \
-    client|tracking cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
+    arring arscan arseek arset bgrewriteaof client|capa client|import-source \
+    cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
     cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
     cluster|flushslots cluster|forget cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots \
     cluster|migration cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
@@ -59,7 +53,7 @@ const OTHERS: &str = "\
     latency|graph lolwut memory|doctor memory|malloc-stats memory|purge memory|stats migrate module|load module|loadex \
     module|unload monitor move pfdebug pfselftest psync replicaof restore-asking role script|debug script|kill \
     script|show slaveof sort sort_ro swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember \
-    vrange vrem vsetattr vsim xcfgset xidmprecord xnack @array @bloom @cms @cuckoo @geo @hash @hyperloglog @json @list \
+    vrange vrem vsetattr vsim xcfgset xidmprecord xnack @array @bloom @cms @cuckoo @geo @hyperloglog @json @list \
     @search @set @sortedset @stream @tdigest @timeseries @topk";
 
 /// The words before the dot in the commands of the modules that come with Redis 8.

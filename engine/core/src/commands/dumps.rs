@@ -1,6 +1,6 @@
 //! `DUMP` and `RESTORE`: values in Redis' own format, to copy them between nodes.
 
-use gridkv_cluster::WallTime;
+use gridkv_cluster::{ValueType, WallTime};
 
 use super::failure::Failure;
 use super::strings::Unit;
@@ -11,8 +11,9 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `DUMP key`
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.read(call.key)? {
-        Some(record) => call.reply.bulk(&dumped(record.value)),
+    let now = call.shard.now();
+    match call.shard.read_any(call.key)? {
+        Some(record) => call.reply.bulk(&dumped(record.value_type, record.value, now)),
         None => call.reply.null(),
     }
     Ok(())
@@ -39,17 +40,20 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let expires_at = expiry(call.arguments[2], is_absolute, call.shard.now())?;
     let bytes_max = call.shard.value_bytes_max();
-    let value = restored(call.arguments[3], bytes_max).map_err(|why| match why {
+    let (value_type, value) = restored(call.arguments[3], bytes_max).map_err(|why| match why {
         NotRestored::TooLong => {
             Failure::text("ERR string exceeds maximum allowed size (max_value)")
         }
         NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
         NotRestored::Malformed => Failure::text("ERR Bad data format"),
-        NotRestored::Other(name) => {
-            Failure::text(format!("ERR Bad data format: a {name}, and a value is a string here"))
-        }
+        NotRestored::Other(name) => Failure::text(format!(
+            "ERR Bad data format: a {name}, and GridKV keeps strings and hashes"
+        )),
     })?;
-    call.shard.write_or_remove(call.key, &value, expires_at)?;
+    match value_type {
+        ValueType::String => call.shard.write_or_remove(call.key, &value, expires_at)?,
+        _ => call.shard.write_as(call.key, value_type, &value, expires_at)?,
+    };
     call.reply.ok();
     Ok(())
 }

@@ -24,7 +24,7 @@ pub(super) fn run(
         Each::Count(count) => Part::Count(count(shard, key)?),
         Each::Values => {
             let mut reply = Reply::new(out, protocol);
-            match shard.read(key)? {
+            match shard.read_if_string(key)? {
                 Some(record) => reply.bulk(record.value),
                 None => reply.null(),
             }

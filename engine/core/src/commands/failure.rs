@@ -56,6 +56,9 @@ impl fmt::Display for Failure {
             Self::Store(Error::OutOfMemory { .. }) => {
                 f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
             }
+            Self::Store(Error::WrongType) => {
+                f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
+            }
             Self::Store(Error::Overflow) => {
                 f.write_str("ERR increment or decrement would overflow")
             }

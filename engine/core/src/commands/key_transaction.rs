@@ -7,9 +7,10 @@ use gridkv_cluster::{NodeId, Timestamp, Version};
 use super::failure::Failure;
 use super::scope::{Rights, TransactionScope, run_request};
 use super::table::command_of;
-use super::{Command, KeyCall, Run, text};
+use super::{Command, KeyCall, text};
 use crate::acl::User;
 use crate::error::Error;
+use crate::pubsub::published;
 use crate::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -34,7 +35,7 @@ pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
     let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
     let mut words: Vec<Vec<u8>> = first.into();
     words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
-    if block.has_scripts() && !user.is_free() {
+    if block.has_scripts() && !user.has_all_rights() {
         // A node that does not know this word refuses the transaction.
         words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
     }
@@ -106,6 +107,7 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
             }
         }
     }
+    published::attach(call.reply.buffer(), &scope.published);
     Ok(())
 }
 
@@ -126,9 +128,8 @@ fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<Queue
             continue;
         }
         let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
-        let can_run = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(..));
         let is_block = command.name == "gridkv|block";
-        if !can_run || is_block || !command.takes(request.len()) {
+        if !command.runs_in_transaction() || is_block || !command.takes(request.len()) {
             return Err(Failure::Syntax);
         }
         if command.keys_of(request).iter().any(|it| *it != key) {

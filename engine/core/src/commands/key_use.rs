@@ -34,6 +34,8 @@ const CHANGE: KeyUse = KeyUse::new(&["RW", "update"], false, true);
 /// Changes the value, and shows it.
 const UPDATE: KeyUse = KeyUse::new(&["RW", "access", "update"], true, true);
 const DELETE: KeyUse = KeyUse::new(&["RM", "delete"], false, true);
+/// Removes a part of the value.
+const REMOVE: KeyUse = KeyUse::new(&["RW", "delete"], false, true);
 /// Shows the value, and removes it.
 const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
 
@@ -48,6 +50,7 @@ pub(crate) const APPENDS: InOrder = &[APPEND];
 pub(crate) const CHANGES: InOrder = &[CHANGE];
 pub(crate) const UPDATES: InOrder = &[UPDATE];
 pub(crate) const DELETES: InOrder = &[DELETE];
+pub(crate) const REMOVES: InOrder = &[REMOVE];
 pub(crate) const TAKES: InOrder = &[TAKE];
 pub(crate) const COPIES: InOrder = &[READ, SET];
 pub(crate) const COMBINES: InOrder = &[SET, READ];
@@ -92,6 +95,12 @@ impl Command {
     pub fn gather_of(&self, words: &[&[u8]]) -> Gather {
         let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
         if uses.iter().any(|it| it.reads) { Gather::Value } else { Gather::One }
+    }
+
+    /// Whether its reply may be many times as long as any value, so that a client can have only one under way.
+    #[inline]
+    pub fn may_outgrow_values(&self, words: &[&[u8]]) -> bool {
+        self.name == "hrandfield" && words.get(2).is_some_and(|count| count.starts_with(b"-"))
     }
 
     /// The series of its keys, for clients that look for keys by themselves.

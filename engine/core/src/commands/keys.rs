@@ -1,5 +1,8 @@
 //! Commands on one key of any value: expiry, TYPE, OBJECT, MEMORY USAGE.
 
+use gridkv_cluster::hash::{Field, Fields};
+use gridkv_cluster::{ValueType, WallTime};
+
 use super::failure::Failure;
 use super::strings::{Unit, millis};
 use super::{KeyCall, integer, is_word};
@@ -9,8 +12,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `TYPE key`
 pub(super) fn kind(call: &mut KeyCall<'_, '_>) -> Result {
-    let is_there = call.shard.has(call.key)?;
-    call.reply.simple(if is_there { "string" } else { "none" });
+    call.reply.simple(call.shard.look(call.key)?.map_or("none", |record| record.value_type.name()));
     Ok(())
 }
 
@@ -34,15 +36,26 @@ pub(super) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Result {
     set_expiry(call, Unit::MillisAt, "pexpireat")
 }
 
+/// The conditions for a new expiry.
 #[derive(Default)]
-struct OnlyIf {
+pub(super) struct OnlyIf {
     nx: bool,
     xx: bool,
     gt: bool,
     lt: bool,
 }
 
-fn parse_only_if(words: &[&[u8]]) -> Result<OnlyIf> {
+impl OnlyIf {
+    /// No expiry counts as one after all others.
+    pub(super) fn holds(&self, current: Option<WallTime>, new: WallTime) -> bool {
+        !(self.nx && current.is_some()
+            || self.xx && current.is_none()
+            || self.gt && current.is_none_or(|current| new <= current)
+            || self.lt && current.is_some_and(|current| new >= current))
+    }
+}
+
+pub(super) fn parse_only_if(words: &[&[u8]]) -> Result<OnlyIf> {
     let mut only_if = OnlyIf::default();
     for word in words {
         let flag = match word {
@@ -77,12 +90,7 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
         call.reply.integer(0);
         return Ok(());
     };
-    // A key without an expiry counts as one that expires after all others.
-    let current = record.expires_at;
-    let holds = !(only_if.nx && current.is_some()
-        || only_if.xx && current.is_none()
-        || only_if.gt && current.is_none_or(|current| instant <= current)
-        || only_if.lt && current.is_some_and(|current| instant >= current));
+    let holds = only_if.holds(record.expires_at, instant);
     if holds {
         call.shard.set_expiry(call.key, Some(instant))?;
     }
@@ -135,10 +143,18 @@ pub(super) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Result {
     reply_expiry(call, |at, _| at)
 }
 
-/// `OBJECT ENCODING key`: the encoding that Redis would use for this string.
+/// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
 pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
     match call.shard.look(call.key)? {
         None => call.reply.null(),
+        Some(record) if record.value_type == ValueType::Hash => {
+            let fields = Fields::of(record.value);
+            let is_short = |field: Field<'_>| field.name.len().max(field.value.len()) <= 64;
+            let is_packed = fields.stored_count() <= 512
+                && !fields.has_expiries()
+                && fields.stored().all(is_short);
+            call.reply.bulk(if is_packed { b"listpack" } else { b"hashtable" });
+        }
         Some(record) if crate::shard::parse_integer(record.value).is_some() => {
             call.reply.bulk(b"int");
         }

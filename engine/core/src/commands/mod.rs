@@ -2,7 +2,7 @@
 //!
 //! | kind | runs | examples |
 //! |---|---|---|
-//! | [`Run::Key`] | on the core that owns its one key | GET, SET, INCR, EXPIRE |
+//! | [`Run::Key`] | on the core that owns its one key | GET, SET, INCR, EXPIRE, HSET |
 //! | [`Run::Each`] | once a key, each on the core that owns it | DEL, EXISTS, MGET, MSET |
 //! | [`Run::Session`] | at once, on the client's own core | PING, HELLO, CLIENT ID |
 //! | [`Run::Task`] | as a task, in steps; its client waits, others do not | SCAN, INFO |
@@ -24,6 +24,8 @@ pub(crate) mod dumps;
 pub(crate) mod each;
 pub mod failure;
 #[cfg(feature = "commands")]
+pub(crate) mod hashes;
+#[cfg(feature = "commands")]
 pub mod key_transaction;
 pub mod key_use;
 #[cfg(feature = "commands")]
@@ -38,6 +40,7 @@ pub mod table;
 use std::fmt;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::wire::pubsub::TopicKind;
 use smallvec::SmallVec;
 
 use self::failure::Failure;
@@ -47,7 +50,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
-use crate::shard::{Key, Shard};
+use crate::shard::{KEY_BYTES_MAX, Key, Shard};
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,9 +91,11 @@ pub enum Run {
     MultiKey(RunMultiKey),
     /// Runs the requests that the client has queued.
     Exec,
-    /// Begins or ends a subscription to changes of keys.
+    /// Begins or ends subscriptions.
     #[expect(missing_docs, reason = "the variant's text explains them")]
-    Subscribe { begins: bool, are_patterns: bool },
+    Subscribe { begins: bool, kind: TopicKind },
+    /// Sends a message: at once, or after the writes of its transaction.
+    Publish(TopicKind),
     /// Runs a script that is given by its digest.
     Digest,
     /// Runs the command after the first three words at another level.
@@ -200,6 +205,26 @@ impl Command {
     #[inline]
     pub fn reads_each(&self) -> bool {
         matches!(self.run, Run::Each(_)) && self.has(Flag::ReadOnly)
+    }
+
+    /// Whether it runs on the records of a transaction, and so in scripts. Others are run by the client's core.
+    pub const fn runs_in_transaction(&self) -> bool {
+        matches!(self.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(_) | Run::Publish(_))
+    }
+
+    /// Whether it publishes or subscribes, so that rights on channels count.
+    #[inline]
+    pub const fn has_channels(&self) -> bool {
+        matches!(self.run, Run::Publish(_) | Run::Subscribe { begins: true, .. })
+    }
+
+    /// The kind and the names of the channels or patterns among the words of such a request.
+    pub fn channels_of<'a, 'w>(&self, words: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
+        match self.run {
+            Run::Publish(kind) => (kind, words.get(1..2).unwrap_or_default()),
+            Run::Subscribe { begins: true, kind } => (kind, words.get(1..).unwrap_or_default()),
+            _ => (TopicKind::Channel, &[]),
+        }
     }
 
     /// Whether it runs a script with keys.
@@ -334,6 +359,16 @@ impl Command {
 /// Parses an integer like Redis parses options.
 pub fn integer(argument: &[u8]) -> Result<i64, Failure> {
     crate::shard::parse_integer(argument).ok_or(Failure::NotAnInteger)
+}
+
+/// Checks the name of a channel or a pattern.
+pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
+    if name.len() > KEY_BYTES_MAX {
+        return Err(Failure::text(format!(
+            "ERR the name of a channel has at most {KEY_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
 }
 
 /// Whether an argument is this word, in any case.

@@ -108,13 +108,14 @@ fn move_key(
     how: Move,
 ) -> Result<Moved> {
     let (from, to) = (scope.key(source), scope.key(target));
-    let Some(record) = scope.of(from.token).read(from)? else { return Ok(Moved::NoSource) };
-    let (value, expires_at) = (record.value.to_vec(), record.expires_at);
+    let Some(record) = scope.of(from.token).read_any(from)? else { return Ok(Moved::NoSource) };
+    let (value, value_type, expires_at) =
+        (record.value.to_vec(), record.value_type, record.expires_at);
     if !how.replaces_target && scope.of(to.token).has(to)? {
         return Ok(Moved::TargetExists);
     }
     if source != target {
-        scope.of(to.token).write(to, &value, expires_at)?;
+        scope.of(to.token).write_as(to, value_type, &value, expires_at)?;
         if how.removes_source {
             scope.of(from.token).remove(from)?;
         }

@@ -11,6 +11,7 @@ use super::failure::Failure;
 use super::{Command, Each, Flag, Run, text};
 use crate::account::Effort;
 use crate::error::Error;
+use crate::pubsub::{Entry, TopicKind, published};
 use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
 use crate::shard::dry_run::Saved;
@@ -50,6 +51,8 @@ pub struct TransactionScope<'s> {
     /// Whether a request may stop in the middle, to go on in a later step.
     pub(crate) may_pause: bool,
     pub(crate) memo: Memo,
+    /// Entries of the messages that go out with the reply: see [`published`].
+    pub(crate) published: Vec<u8>,
 }
 
 /// What a request over many keys keeps from one step to the next.
@@ -77,7 +80,14 @@ impl<'s> TransactionScope<'s> {
     }
 
     fn at(place: Place<'s>) -> Self {
-        Self { place, rights: None, script: None, may_pause: false, memo: Memo::default() }
+        Self {
+            place,
+            rights: None,
+            script: None,
+            may_pause: false,
+            memo: Memo::default(),
+            published: Vec::new(),
+        }
     }
 
     /// Gives scripts the rights of a user.
@@ -106,7 +116,7 @@ impl<'s> TransactionScope<'s> {
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
-    /// Runs `work`. If it fails, its writes are dropped.
+    /// Runs `work`. If it fails, its writes and messages are dropped.
     pub(crate) fn whole<T, E>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -115,13 +125,41 @@ impl<'s> TransactionScope<'s> {
             Place::Core(shards) => shards.iter_mut().map(Shard::save_overlay).collect(),
             Place::Shard(shard) => smallvec::smallvec![shard.save_overlay()],
         };
+        let published_len = self.published.len();
         let result = work(self);
+        if result.is_err() {
+            self.published.truncate(published_len);
+        }
         let end = |(shard, saved): (&mut Shard, Saved)| shard.end_saved(saved, result.is_ok());
         match &mut self.place {
             Place::Core(shards) => shards.iter_mut().zip(saved).for_each(end),
             Place::Shard(shard) => saved.into_iter().for_each(|saved| end((&mut **shard, saved))),
         }
         result
+    }
+
+    /// Keeps a message for after the writes. Returns the number of its subscribers on this node.
+    fn publish(
+        &mut self,
+        kind: TopicKind,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> Result<usize, Failure> {
+        super::check_channel(channel)?;
+        if self.published.len() + channel.len() + payload.len() > published::BYTES_MAX {
+            return Err(Failure::text(format!(
+                "ERR a transaction publishes at most {} bytes",
+                published::BYTES_MAX
+            )));
+        }
+        Entry::Message { kind, channel, payload }.push(&mut self.published);
+        let changed = match &self.place {
+            Place::Core(shards) => shards.changed(),
+            Place::Shard(shard) => shard.changed(),
+        };
+        let (audience, steps) = changed.directory().audience(kind, channel);
+        self.effort().add_time(Duration::from_nanos(steps));
+        Ok(audience.count)
     }
 
     /// Whether the turn has taken enough work, and the rest of the transaction can wait for a later one.
@@ -233,6 +271,10 @@ pub(crate) fn run_request(
                 Reply::new(out, protocol).error(failure);
             }
         }
+        Run::Publish(kind) => match scope.publish(kind, words[1], words[2]) {
+            Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),
+            Err(failure) => Reply::new(out, protocol).error(failure),
+        },
         _ => unreachable!("the command cannot run in a transaction"),
     }
     Ok(())

@@ -147,7 +147,10 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         SetExpiry::At(instant) => Some(instant),
     };
     let holds = if options.needs_record() {
-        let current = call.shard.read(call.key)?;
+        let is_shown =
+            options.wants_old || options.only_if.is_some_and(|it| !it.is_about_presence());
+        let current =
+            if is_shown { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
         if options.expiry == SetExpiry::Keep {
             expires_at = current.and_then(|record| record.expires_at);
         }

@@ -153,7 +153,10 @@ impl Core {
         // The value is copied once, into the batch that goes back.
         let mut out = std::mem::take(self.links.answer_buffer(core));
         let before = out.len();
-        match self.run(header, arguments, reply_to, &mut out) {
+        self.shards.changed().set_writer(header.writer);
+        let done = self.run(header, arguments, reply_to, &mut out);
+        self.shards.changed().set_writer(0);
+        match done {
             None => {}
             Some(Done { result, hold: None }) => {
                 self.links.end_answer(core, id, result, out.len() - before);

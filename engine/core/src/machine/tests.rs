@@ -64,6 +64,7 @@ fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
             durability: Durability::Commit,
             value_bytes_max: 1 << 10,
             longest_value: Arc::default(),
+            changed: Rc::default(),
         },
         waiting_bytes_max: usize::MAX,
         clock: Rc::new(ManualClock::default()),
@@ -93,7 +94,13 @@ impl Pair {
     fn send(&mut self, line: &str) {
         let (command, words) = parse(line);
         let token = token_key().token(words[1]);
-        let header = RequestHeader { command, protocol: Protocol::Resp2, token, level: Level::One };
+        let header = RequestHeader {
+            command,
+            protocol: Protocol::Resp2,
+            token,
+            level: Level::One,
+            writer: 0,
+        };
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
         if let Some(done) = self.cores[0].run(header, &words, reply_to, &mut out) {
             self.cores[0].answer_when_durable(reply_to, &done, &out);

@@ -14,6 +14,7 @@ use crate::commands::scope::{Rights, TransactionScope, run_request};
 use crate::error::{Error, Outcome};
 use crate::forward::TransactionSteps;
 use crate::job::Access;
+use crate::pubsub::published;
 use crate::reply_to::ReplySlot;
 use crate::resp::{Protocol, Reply};
 use crate::shards::Shards;
@@ -105,6 +106,7 @@ impl Core {
             let scope = &mut TransactionScope::core(shards).with_rights_of(rights);
             scope.may_pause = true;
             run_request(command, words, scope, protocol, out)
+                .map(|()| published::attach(out, &scope.published))
         };
         let done = self.attempt_on_keys(command.keys_of(words).into_iter(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {

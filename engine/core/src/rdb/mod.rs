@@ -1,5 +1,5 @@
-//! Redis' and Valkey's format for files and for `DUMP`. Strings are read with their expiries; keys of other types are
-//! skipped, and reported by type.
+//! Redis' and Valkey's format for files and for `DUMP`. Strings and hashes are read with their expiries; keys of other types
+//! are skipped, and reported by type.
 //!
 //! ```text
 //!   REDIS0011 | items, each after a byte that says what it is | 255 | CRC-64 of all before, 8 bytes; 0: none
@@ -11,6 +11,8 @@
 //! meanings of its own. LZF is that of libLZF.
 
 mod commands;
+mod hashes;
+mod packed;
 mod writer;
 
 use std::fmt;
@@ -18,7 +20,10 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
-use self::writer::write_string;
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{ValueType, WallTime};
+
+use self::writer::{type_of, write_value};
 
 pub use self::commands::Commands;
 pub use self::writer::Writer;
@@ -33,6 +38,12 @@ const CHECKSUM_VERSION_MIN: u16 = 5;
 /// Longest string in Redis, in bytes.
 const STRING_BYTES_MAX: u64 = 512 << 20;
 const TYPE_STRING: u8 = 0;
+const TYPE_HASH: u8 = 4;
+/// Of Valkey.
+const TYPE_EXPIRING_HASH: u8 = 22;
+/// An auxiliary field with the expiries of the next hash, 8 bytes for each field. The version of files that all servers
+/// load has no other place for them.
+const FIELD_EXPIRIES: &[u8] = b"gridkv-field-expiries";
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
@@ -67,13 +78,15 @@ pub struct Entry {
     pub expires_at: Option<u64>,
 }
 
-/// The value of a key in a file of Redis. Only strings are read; for other values the type is
+/// The value of a key in a file of Redis. Only strings and hashes are read; for other values the type is
 /// reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// A string.
     String(Vec<u8>),
-    /// A value of another type, by its name: `list`, `set`, `hash`, ...
+    /// A hash, in the bytes of [`gridkv_cluster::hash`].
+    Hash(Vec<u8>),
+    /// A value of another type, by its name: `list`, `set`, ...
     Other(&'static str),
 }
 
@@ -147,7 +160,13 @@ impl<R: BufRead> Entries<R> {
         loop {
             match self.input.byte()? {
                 // Auxiliary fields.
-                0xfa => self.input.skip_strings(2)?,
+                0xfa => {
+                    if let (FIELD_EXPIRIES, times) =
+                        (&self.input.string()?[..], self.input.string()?)
+                    {
+                        self.input.field_expiries = times;
+                    }
+                }
                 0xf5 => {
                     let source = self.input.string()?;
                     self.libraries.push(library_name(&source));
@@ -216,6 +235,8 @@ struct Counting<R> {
     at: u64,
     checksum: Digest<'static, u64, Table<16>>,
     string_bytes_max: u64,
+    /// See [`FIELD_EXPIRIES`].
+    field_expiries: Vec<u8>,
 }
 
 impl<R> fmt::Debug for Counting<R> {
@@ -227,7 +248,14 @@ impl<R> fmt::Debug for Counting<R> {
 impl<R: BufRead> Counting<R> {
     fn new(input: R, dialect: Dialect) -> Self {
         let checksum = CHECKSUM.digest();
-        Self { input, dialect, at: 0, checksum, string_bytes_max: STRING_BYTES_MAX }
+        Self {
+            input,
+            dialect,
+            at: 0,
+            checksum,
+            string_bytes_max: STRING_BYTES_MAX,
+            field_expiries: Vec::new(),
+        }
     }
 
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
@@ -315,7 +343,8 @@ impl<R: BufRead> Counting<R> {
             1 | 10 | 14 | 18 => "list",
             2 | 11 | 20 => "set",
             3 | 5 | 12 | 17 => "sorted set",
-            4 | 9 | 13 | 16 | 22 | 23 | 24 | 25 => "hash",
+            4 | 13 | 16 | 22..=25 => return self.hash(kind),
+            9 => "hash of Redis before 2.6",
             15 | 19 | 21 => "stream",
             7 => "value of a module",
             _ => return Err(invalid(format!("a value of type {kind}"))),
@@ -324,10 +353,6 @@ impl<R: BufRead> Counting<R> {
             1 | 2 | 14 => {
                 let count = self.len()?;
                 self.skip_strings(count)?;
-            }
-            4 => {
-                let count = self.len()?;
-                self.skip_strings(count.saturating_mul(2))?;
             }
             3 | 5 => {
                 for _ in 0..self.len()? {
@@ -344,28 +369,6 @@ impl<R: BufRead> Counting<R> {
             7 => {
                 self.len()?;
                 self.skip_module()?;
-            }
-            22 if self.dialect == Dialect::Valkey => {
-                // Each field with its value, and when it expires.
-                for _ in 0..self.len()? {
-                    self.skip_strings(2)?;
-                    self.skip::<8>()?;
-                }
-            }
-            22 | 24 => {
-                if kind == 24 {
-                    self.skip::<8>()?;
-                }
-                for _ in 0..self.len()? {
-                    self.len()?;
-                    self.skip_strings(2)?;
-                }
-            }
-            23 | 25 => {
-                if kind == 25 {
-                    self.skip::<8>()?;
-                }
-                self.string()?;
             }
             15 | 19 | 21 => self.skip_stream(kind)?,
             // All in one string.
@@ -474,13 +477,15 @@ fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     (out.len() as u64 == len).then_some(out)
 }
 
-/// Encodes a string like `DUMP`.
+/// Encodes a value like `DUMP`. A hash with a field that expires needs Valkey 9.
 #[must_use]
-pub fn dump(value: &[u8]) -> Vec<u8> {
+pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 32);
-    out.push(TYPE_STRING);
-    write_string(&mut out, value);
-    out.extend(DUMP_VERSION.to_le_bytes());
+    let has_expiries =
+        value_type == ValueType::Hash && Fields::of(value).next_expiry(now).is_some();
+    out.push(if has_expiries { TYPE_EXPIRING_HASH } else { type_of(value_type) });
+    write_value(&mut out, value_type, value, now, has_expiries);
+    out.extend(if has_expiries { VALKEY_VERSION } else { DUMP_VERSION }.to_le_bytes());
     out.extend(CHECKSUM.checksum(&out).to_le_bytes());
     out
 }
@@ -492,18 +497,18 @@ pub enum NotRestored {
     Damaged,
     /// The checksum is correct, but the bytes are not a valid value.
     Malformed,
-    /// The string is longer than allowed.
+    /// The value is longer than allowed.
     TooLong,
-    /// A value of an unsupported type, by its name: `list`, `set`, `hash`, ...
+    /// A value of an unsupported type, by its name: `list`, `set`, ...
     Other(&'static str),
 }
 
-/// The string in a payload of `DUMP`, which may have `bytes_max` bytes.
+/// The value in a payload of `DUMP`, which may have `bytes_max` bytes.
 ///
 /// # Errors
 ///
-/// When the payload has no valid string.
-pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Vec<u8>, NotRestored> {
+/// When the payload has no valid string or hash.
+pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), NotRestored> {
     let Some((body, checksum)) = payload.split_last_chunk::<8>() else {
         return Err(NotRestored::Damaged);
     };
@@ -524,8 +529,12 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Vec<u8>, NotRestored>
         _ => NotRestored::Malformed,
     };
     match read.map_err(refused)? {
-        Value::String(found) if value.is_empty() => Ok(found),
-        Value::String(_) => Err(NotRestored::Malformed),
+        Value::String(found) if value.is_empty() => Ok((ValueType::String, found)),
+        Value::Hash(found) if value.is_empty() && Fields::of(&found).stored_count() > 0 => {
+            Ok((ValueType::Hash, found))
+        }
+        Value::String(_) | Value::Hash(_) => Err(NotRestored::Malformed),
+        Value::Other(hashes::TOO_LONG) => Err(NotRestored::TooLong),
         Value::Other(name) => Err(NotRestored::Other(name)),
     }
 }
@@ -543,9 +552,9 @@ mod tests {
     fn string_is_told_as_redis_tells_it() {
         let mut theirs = HELLO.to_vec();
         theirs.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
-        assert_eq!(restore(&theirs, 9), Ok(b"hello".to_vec()));
+        assert_eq!(restore(&theirs, 9), Ok((ValueType::String, b"hello".to_vec())));
         assert_eq!(restore(&theirs, 4), Err(NotRestored::TooLong));
-        assert_eq!(dump(b"hello")[..7], theirs[..7]);
+        assert_eq!(dump(ValueType::String, b"hello", WallTime::EPOCH)[..7], theirs[..7]);
         theirs[3] ^= 1;
         assert_eq!(restore(&theirs, 9), Err(NotRestored::Damaged));
         assert_eq!(restore(b"short", 9), Err(NotRestored::Damaged));
@@ -560,7 +569,7 @@ mod tests {
             payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
             payload
         };
-        assert_eq!(restore(&sealed(80), 9), Ok(b"hello".to_vec()));
+        assert_eq!(restore(&sealed(80), 9), Ok((ValueType::String, b"hello".to_vec())));
         assert_eq!(restore(&sealed(79), 9), Err(NotRestored::Damaged));
     }
 
@@ -630,7 +639,7 @@ mod tests {
     proptest! {
         #[test]
         fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            prop_assert_eq!(restore(&dump(&value), 20_000), Ok(value));
+            prop_assert_eq!(restore(&dump(ValueType::String, &value, WallTime::EPOCH), 20_000), Ok((ValueType::String, value)));
         }
 
         #[test]

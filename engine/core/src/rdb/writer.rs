@@ -2,7 +2,11 @@
 
 use crc::{Digest, Table};
 
-use super::{CHECKSUM, TYPE_STRING};
+use gridkv_cluster::hash::{Field, Fields};
+use gridkv_cluster::{ValueType, WallTime};
+
+use super::{CHECKSUM, FIELD_EXPIRIES, TYPE_HASH, TYPE_STRING};
+use crate::shard::Versioned;
 
 /// The beginning of a file: the version that all of them know.
 const HEAD: &[u8] = b"REDIS0009";
@@ -37,16 +41,26 @@ impl Writer {
         });
     }
 
-    /// Appends a key, which expires at a time in milliseconds since 1970.
-    pub fn entry(&mut self, out: &mut Vec<u8>, key: &[u8], value: &[u8], expires_at: Option<u64>) {
+    /// Appends a key. The expiries of fields stand where only GridKV reads them.
+    pub fn entry(&mut self, out: &mut Vec<u8>, key: &[u8], record: &Versioned, now: WallTime) {
+        let fields =
+            Fields::of(if record.value_type == ValueType::Hash { &record.value } else { &[] });
+        if fields.has_expiries() && fields.live_count(now) == 0 {
+            return;
+        }
         self.write(out, |out| {
-            if let Some(at) = expires_at {
-                out.push(0xfc);
-                out.extend(at.to_le_bytes());
+            if fields.next_expiry(now).is_some() {
+                out.push(0xfa);
+                write_string(out, FIELD_EXPIRIES);
+                write_string(out, &fields.live(now).flat_map(expiry_of).collect::<Vec<_>>());
             }
-            out.push(TYPE_STRING);
+            if let Some(at) = record.expires_at {
+                out.push(0xfc);
+                out.extend(at.as_millis().to_le_bytes());
+            }
+            out.push(type_of(record.value_type));
             write_string(out, key);
-            write_string(out, value);
+            write_value(out, record.value_type, &record.value, now, false);
         });
     }
 
@@ -63,10 +77,42 @@ impl Writer {
     }
 }
 
-/// Appends the length of a string, and the string.
-pub(super) fn write_string(out: &mut Vec<u8>, string: &[u8]) {
+pub(super) fn type_of(value_type: ValueType) -> u8 {
+    if value_type == ValueType::Hash { TYPE_HASH } else { TYPE_STRING }
+}
+
+fn expiry_of(field: Field<'_>) -> [u8; 8] {
+    field.expires_at.map_or(u64::MAX, WallTime::as_millis).to_le_bytes()
+}
+
+/// Appends a string, or the live fields of a hash, which may have Valkey's expiries behind them.
+pub(super) fn write_value(
+    out: &mut Vec<u8>,
+    value_type: ValueType,
+    value: &[u8],
+    now: WallTime,
+    has_expiries: bool,
+) {
+    if value_type != ValueType::Hash {
+        return write_string(out, value);
+    }
+    let fields = Fields::of(value);
+    write_len(out, fields.live_count(now));
+    for field in fields.live(now) {
+        write_string(out, field.name);
+        write_string(out, field.value);
+        out.extend(has_expiries.then(|| expiry_of(field)).iter().flatten());
+    }
+}
+
+fn write_string(out: &mut Vec<u8>, string: &[u8]) {
+    write_len(out, string.len());
+    out.extend_from_slice(string);
+}
+
+fn write_len(out: &mut Vec<u8>, len: usize) {
     let low_byte = |number: usize| number.to_le_bytes()[0];
-    match string.len() {
+    match len {
         len @ 0..0x40 => out.push(low_byte(len)),
         len @ 0x40..0x4000 => out.extend([0x40 | low_byte(len >> 8), low_byte(len)]),
         len => {
@@ -74,7 +120,6 @@ pub(super) fn write_string(out: &mut Vec<u8>, string: &[u8]) {
             out.extend(u32::try_from(len).expect("a string is below 4 GiB").to_be_bytes());
         }
     }
-    out.extend_from_slice(string);
 }
 
 #[cfg(test)]
@@ -89,7 +134,11 @@ mod tests {
             [(b"a", b"", None), (b"b", &long, Some(4_102_444_800_000)), (&long, b"v", None)];
         let (mut writer, mut file) = (Writer::default(), Vec::new());
         writer.begin(&mut file);
-        keys.iter().for_each(|(key, value, at)| writer.entry(&mut file, key, value, *at));
+        for (key, value, at) in keys {
+            let record =
+                Versioned::new(value.to_vec(), Default::default(), at.map(WallTime::from_millis));
+            writer.entry(&mut file, key, &record, WallTime::EPOCH);
+        }
         writer.end(&mut file);
         let read: Vec<Entry> = Entries::new(&file[..]).unwrap().map(Result::unwrap).collect();
         let entry = |(key, value, expires_at): &(&[u8], &[u8], Option<u64>)| Entry {

@@ -335,7 +335,8 @@ impl Replication {
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
-            let header = RequestHeader { command, protocol, token, level: Level::Linearizable };
+            let header =
+                RequestHeader { command, protocol, token, level: Level::Linearizable, writer: 0 };
             let request = Request::new(&self.waiting, reply_to, header, arguments);
             self.incoming.push_back(Incoming::handed(request, is_relayed));
         }

@@ -48,6 +48,7 @@ use gridkv_cluster::replication::{
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
+use gridkv_cluster::wire::VERSION_HASHES;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::{
     HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,
@@ -352,6 +353,8 @@ impl Replication {
         let (cleared, collected) =
             (state.topology.cleared(), state.topology.collection.collected());
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
+        let takes_hashes = state.topology.version >= VERSION_HASHES;
+        shards.iter_mut().for_each(|shard| shard.set_takes_hashes(takes_hashes));
         self.state = Some(state);
         shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);
@@ -564,7 +567,7 @@ impl Replication {
 
     fn perform(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
         match output {
-            CoordinatorOutput::Send { to, ask, mutation } => {
+            CoordinatorOutput::Send { to, ask, mutation, brief } => {
                 let key = mutation::access(&mutation).expect("a local archive is valid").key;
                 // A message without a key goes to the peer's shard that a link of this core's leads
                 // to.
@@ -572,7 +575,15 @@ impl Replication {
                 let any = any.filter(|_| ask.kind == AskKind::Clock);
                 let token = any.unwrap_or_else(|| Slot::of(key).first());
                 self.traces.ask(now.at, &to, ask, key);
-                self.send(&to, ask, token, &mutation);
+                let Some((kind, brief)) = brief else {
+                    return self.send(&to, ask, token, &mutation);
+                };
+                let own = self.state.as_ref().and_then(|state| state.own);
+                for node in to {
+                    let (kind, archive) =
+                        if Some(node) == own { (ask.kind, &mutation) } else { (kind, &brief) };
+                    self.send(&[node], Ask { kind, ..ask }, token, archive);
+                }
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
             CoordinatorOutput::Compute { op, record, version } => {

@@ -160,7 +160,7 @@ impl Traces {
 
 /// The name of a message about a key; `None` for one that belongs to no operation of a client.
 const fn name_of(kind: AskKind) -> Option<&'static str> {
-    match kind {
+    match kind.in_full() {
         AskKind::Write => Some("write"),
         AskKind::Read => Some("read"),
         AskKind::Prepare => Some("prepare"),

@@ -304,7 +304,7 @@ fn ask(
     let own = state.topology.by_node(state.own?)?;
     let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;
     let (key, value) = (shard.to_le_bytes(), store.to_le_bytes());
-    let mutation = Mutation { key: &key, value: Some(&value), version, expires_at: None };
+    let mutation = Mutation::new(&key, Some(&value), version);
     let ask = Ask { request: request_of(shard), epoch: state.topology.epoch, kind };
     let mutation: Archive = Rc::new(mutation::encode(&mutation));
     Some(ReplicationOutput::Ask { to, ask, mutation })

@@ -7,9 +7,10 @@
 //! cluster has sent the record. Its write is archived here, once.
 
 use gridkv_cluster::mutation::{self, Archive};
-use gridkv_cluster::{Draft, Mutation, Version, WallTime};
+use gridkv_cluster::{Draft, Mutation, Token, Version};
 use gridkv_storage::Record;
 
+use super::records::Showing;
 use super::{Key, Overlay, Shard};
 use crate::error::Error;
 
@@ -65,8 +66,7 @@ impl DryRun {
             (_, Some(Some(record))) => mutation::access(record).expect("a local archive is valid"),
             (_, Some(None) | None) => return Ok(None),
         };
-        let Mutation { value, version, expires_at, .. } = mutation;
-        Ok(value.map(|value| Record { value, version, expires_at }))
+        Ok(Record::of(&mutation))
     }
 
     /// Whether the key's record is known.
@@ -75,9 +75,9 @@ impl DryRun {
     }
 
     /// Keeps a write. Returns whether it replaces a value, where that is known.
-    fn write(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> bool {
+    fn write(&mut self, mutation: &Mutation<'_>) -> bool {
         let replaced = self.is_known() && self.read().is_ok_and(|record| record.is_some());
-        self.effect = Effect::Wrote(Draft::new(key, value, expires_at));
+        self.effect = Effect::Wrote(Draft::from(Archive::new(mutation::encode(mutation))));
         replaced
     }
 }
@@ -140,8 +140,8 @@ impl Shard {
             Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("the shard has an overlay"),
         };
-        self.effort.add(record.map_or(0, |record| record.value.len()));
-        Ok(record)
+        let showing = Showing { effort: &self.effort, changed: &self.changed, now: self.now };
+        Ok(record.map(|record| showing.show(key, record)))
     }
 
     pub(crate) fn is_dry_run(&self) -> bool {
@@ -152,19 +152,18 @@ impl Shard {
     #[cold]
     pub(super) fn write_overlay(
         &mut self,
-        key: Key<'_>,
-        value: Option<&[u8]>,
-        expires_at: Option<WallTime>,
+        token: Token,
+        mutation: Mutation<'_>,
     ) -> Result<bool, Error> {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
-            return Ok(dry_run.write(key.bytes, value, expires_at));
+            return Ok(dry_run.write(&mutation));
         }
-        let replaced = self.has(key)?;
+        let replaced = self.has(Key { bytes: mutation.key, token })?;
         let version = self.clock.tick(self.now);
         let Some(Overlay::WriteSet(writes)) = &mut self.overlay else {
             unreachable!("the overlay is a write set")
         };
-        writes.write(key.token, &Mutation { key: key.bytes, value, version, expires_at });
+        writes.write(token, &Mutation { version, ..mutation });
         Ok(replaced)
     }
 

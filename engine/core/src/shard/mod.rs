@@ -17,8 +17,10 @@
 //! answer until then.
 
 pub(crate) mod dry_run;
+mod hashes;
 mod lacks;
 pub mod overlay;
+mod records;
 pub(crate) mod replica;
 mod snapshots;
 mod store;
@@ -32,16 +34,20 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use gridkv_cluster::token::hash_tag;
-use gridkv_cluster::{HybridClock, NodeId, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{
+    HybridClock, NodeId, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
+};
 use gridkv_storage::replicated::Replicated;
 use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
+pub use self::hashes::{FieldMap, ShardHash};
 use self::lacks::Lacks;
 pub use self::update::{Current, Update};
 use crate::account::Effort;
 use crate::error::Error;
+use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
 use crate::views::{SAMPLED_ONE_IN, Views};
 
@@ -87,14 +93,16 @@ pub enum Condition {
 }
 
 impl Condition {
-    fn holds_for(&self, current: Option<Record<'_>>) -> bool {
-        match self {
+    fn holds_for(&self, current: Option<Record<'_>>) -> Result<bool, Error> {
+        Ok(match self {
             Self::Always => true,
             Self::Absent => current.is_none(),
             Self::Present => current.is_some(),
-            Self::Equals(value) => current.is_some_and(|record| record.value == value),
+            Self::Equals(value) => {
+                records::only_string(current)?.is_some_and(|record| record.value == value)
+            }
             Self::Version(version) => current.is_some_and(|record| record.version == *version),
-        }
+        })
     }
 }
 
@@ -159,19 +167,22 @@ pub struct Versioned {
     pub version: Version,
     /// When the value expires.
     pub expires_at: Option<WallTime>,
+    /// For drivers, which also move hashes.
+    #[doc(hidden)]
+    pub value_type: ValueType,
 }
 
 impl Versioned {
     /// A value as this version wrote it.
     #[must_use]
     pub const fn new(value: Vec<u8>, version: Version, expires_at: Option<WallTime>) -> Self {
-        Self { value, version, expires_at }
+        Self { value, version, expires_at, value_type: ValueType::String }
     }
 }
 
 impl From<Record<'_>> for Versioned {
-    fn from(Record { value, version, expires_at }: Record<'_>) -> Self {
-        Self { value: value.to_vec(), version, expires_at }
+    fn from(Record { value, value_type, version, expires_at }: Record<'_>) -> Self {
+        Self { value: value.to_vec(), version, expires_at, value_type }
     }
 }
 
@@ -203,6 +214,10 @@ pub struct Shard {
     /// Length of the longest value that any shard of the node was ever given, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
+    /// False while other members of the cluster could not keep them.
+    takes_hashes: bool,
+    changed: Rc<ChangedKeys>,
+    rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
     effort: Effort,
     scratch: Vec<u8>,
@@ -263,6 +278,8 @@ pub struct ShardOptions {
     pub value_bytes_max: usize,
     /// Length of the longest value that any shard was ever given, and at least [`SMALL_VALUE_BYTES`].
     pub longest_value: Arc<AtomicUsize>,
+    /// Where near caches learn of expiries; one for each core.
+    pub changed: Rc<ChangedKeys>,
 }
 
 impl Shard {
@@ -273,14 +290,18 @@ impl Shard {
         options: ShardOptions,
         effort: Effort,
     ) -> Self {
-        let ShardOptions { token_key, durability, value_bytes_max, longest_value } = options;
+        let ShardOptions { token_key, durability, value_bytes_max, longest_value, changed } =
+            options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
         Self {
             index,
             range: ShardRange::new(index, count),
             count,
+            rng: fastrand::Rng::with_seed(token_key.token(&index.to_le_bytes()).0),
             token_key,
+            takes_hashes: true,
+            changed,
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
             value_bytes_max,
@@ -338,7 +359,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// [`Error::WrongShard`], [`Error::Read`].
+    /// [`Error::WrongShard`], [`Error::WrongType`], [`Error::Read`].
     #[inline]
     pub fn get(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
         let key = self.own(key)?;
@@ -347,7 +368,7 @@ impl Shard {
 
     /// The values of `keys`, in order, each handed to `visit` with its index. Faster than single
     /// calls of [`Shard::get`]: all index buckets and records are fetched into the processor's
-    /// cache before the first is looked at. Best with 8 to 32 keys at a time.
+    /// cache before the first is looked at. Best with 8 to 32 keys at a time. A hash counts as no value.
     ///
     /// # Errors
     ///
@@ -375,7 +396,7 @@ impl Shard {
             }
             self.replicated.store_mut().prefetch(&tokens[..keys.len()]);
             for (index, (token, bytes)) in tokens.iter().zip(keys).enumerate() {
-                match self.read(Key { bytes, token: *token }) {
+                match self.read_if_string(Key { bytes, token: *token }) {
                     Ok(found) => visit(batch * BATCH + index, found.map(|record| record.value)),
                     // All missing values are read at the same time.
                     Err(Error::Busy) => must_wait = true,
@@ -449,7 +470,7 @@ impl Shard {
                 if keeps_expiry {
                     expires_at = current.and_then(|record| record.expires_at);
                 }
-                condition.holds_for(current)
+                condition.holds_for(current)?
             }
         };
         if !holds {

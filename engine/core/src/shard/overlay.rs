@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::{Mutation, Token, Version, WallTime};
+use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 
 use super::{Overlay, Shard, Versioned};
@@ -30,6 +30,7 @@ pub struct Written {
     pub(crate) token: Token,
     /// `None` deletes.
     pub value: Option<Vec<u8>>,
+    pub(crate) value_type: ValueType,
     /// `None` for never.
     pub expires_at: Option<WallTime>,
 }
@@ -50,8 +51,16 @@ struct Write {
     token: Token,
     /// `None` deletes.
     value: Option<Vec<u8>>,
+    value_type: ValueType,
     version: Version,
     expires_at: Option<WallTime>,
+}
+
+impl Write {
+    fn mutation<'a>(&'a self, key: &'a [u8]) -> Mutation<'a> {
+        let Self { value_type, version, expires_at, .. } = *self;
+        Mutation { key, value: self.value.as_deref(), value_type, version, expires_at }
+    }
 }
 
 impl WriteSet {
@@ -60,8 +69,9 @@ impl WriteSet {
         let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
+            let value_type = record.as_ref().map(|record| record.value_type).unwrap_or_default();
             let value = record.map(|record| record.value);
-            (key, Write { is_new: false, token, value, version, expires_at })
+            (key, Write { is_new: false, token, value, value_type, version, expires_at })
         };
         Self { writes: found.into_iter().map(read).collect(), ..Self::default() }
     }
@@ -71,9 +81,10 @@ impl WriteSet {
         let new = self.writes.into_iter().filter(|(_, write)| write.is_new);
         let mut new: Vec<_> = new.collect();
         new.sort_unstable_by_key(|(_, write)| write.version);
-        let written = new.into_iter().map(|(key, Write { token, value, expires_at, .. })| {
-            Written { key, token, value, expires_at }
-        });
+        let written =
+            new.into_iter().map(|(key, Write { token, value, value_type, expires_at, .. })| {
+                Written { key, token, value, value_type, expires_at }
+            });
         written.collect()
     }
 
@@ -109,14 +120,20 @@ impl WriteSet {
     }
 
     pub(super) fn read(&self, key: &[u8]) -> Option<Record<'_>> {
-        let Write { value, version, expires_at, .. } = self.writes.get(key)?;
-        value.as_ref().map(|value| Record { value, version: *version, expires_at: *expires_at })
+        let (key, write) = self.writes.get_key_value(key)?;
+        Record::of(&write.mutation(key))
     }
 
     pub(super) fn write(&mut self, token: Token, mutation: &Mutation<'_>) {
-        let Mutation { key, value, version, expires_at } = *mutation;
-        let write =
-            Write { is_new: true, token, value: value.map(<[u8]>::to_vec), version, expires_at };
+        let Mutation { key, value, value_type, version, expires_at } = *mutation;
+        let write = Write {
+            is_new: true,
+            token,
+            value: value.map(<[u8]>::to_vec),
+            value_type,
+            version,
+            expires_at,
+        };
         let before = match self.writes.get_mut(key) {
             Some(known) => Some(std::mem::replace(known, write)),
             None => self.writes.insert(key.to_vec(), write),
@@ -128,11 +145,8 @@ impl WriteSet {
 
     /// The writes as mutations, in the order in which they were written.
     fn mutations(&self) -> Vec<(Token, Mutation<'_>)> {
-        let mut mutations = Vec::with_capacity(self.writes.len());
-        for (key, Write { token, value, version, expires_at, .. }) in &self.writes {
-            let (value, version, expires_at) = (value.as_deref(), *version, *expires_at);
-            mutations.push((*token, Mutation { key, value, version, expires_at }));
-        }
+        let mut mutations: Vec<_> =
+            self.writes.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
     }
@@ -170,7 +184,13 @@ impl Shard {
             let (value, version) = (write.value.as_deref(), self.clock.tick(self.now));
             mutations.push((
                 write.token,
-                Mutation { key: &write.key, value, version, expires_at: write.expires_at },
+                Mutation {
+                    key: &write.key,
+                    value,
+                    value_type: write.value_type,
+                    version,
+                    expires_at: write.expires_at,
+                },
             ));
         }
         mutations

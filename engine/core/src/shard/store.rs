@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, Mutation, NodeId, Token, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, NodeId, Token, ValueType, Version, WallTime};
 use gridkv_storage::changes::ChangeLog;
 use gridkv_storage::{
     Accepted, Applied, Durability, Entry, Eviction, KeyRange, LogPosition, Lookup, OnDisk,
-    ReadError, Record, Step, Ticket,
+    ReadError, Step, Ticket,
 };
 
 use super::lacks::Lacks;
@@ -23,48 +23,11 @@ const LACKED_BYTES_MAX: usize = 256 << 20;
 /// The operations of commands. Keys come with their tokens, which were needed to find the shard.
 #[doc(hidden)] // For drivers: no part of the embedded API.
 impl Shard {
-    /// The record of `key`. Counts as a use of the key.
-    #[inline]
-    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes);
-        }
-        if self.has_log {
-            self.prepare(key)?;
-        }
-        match self.replicated.store_mut().get(key.token, key.bytes, self.now) {
-            Lookup::Found(record) => {
-                self.effort.add(record.value.len());
-                Ok(Some(record))
-            }
-            Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
-        }
-    }
-
-    /// The record of `key`. Does not count as a use.
-    #[inline]
-    pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes);
-        }
-        if self.has_log {
-            self.prepare(key)?;
-        }
-        match self.replicated.store().peek(key.token, key.bytes, self.now) {
-            Lookup::Found(record) => {
-                self.effort.add(record.value.len());
-                Ok(Some(record))
-            }
-            Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
-        }
-    }
-
     /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
     pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes).map(|record| record.is_some());
+        // A near cache needs the expiry, too.
+        if self.is_in_overlay(key.bytes) || self.changed.directory().is_tracked_here() {
+            return self.read_any(key).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for(key);
@@ -89,7 +52,7 @@ impl Shard {
         is_there(found).map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
     }
 
-    /// Writes a value. Returns whether it replaced one. The caller checks for an expiry that has
+    /// Writes a string. Returns whether it replaced a value. The caller checks for an expiry that has
     /// passed.
     #[inline]
     pub fn write(
@@ -98,12 +61,32 @@ impl Shard {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
+        self.write_record(key, ValueType::String, value, expires_at)
+    }
+
+    #[inline]
+    pub(super) fn write_record(
+        &mut self,
+        key: Key<'_>,
+        value_type: ValueType,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
         self.effort.add(value.len());
         self.check_sizes(key, value)?;
         if value.len() > SMALL_VALUE_BYTES {
             self.longest_value.fetch_max(value.len(), Ordering::Relaxed);
         }
-        self.apply(key, Some(value), expires_at)
+        self.apply(
+            key.token,
+            Mutation {
+                key: key.bytes,
+                value: Some(value),
+                value_type,
+                version: Version::ZERO,
+                expires_at,
+            },
+        )
     }
 
     /// Writes a value, or deletes the key if its expiry has passed already.
@@ -119,7 +102,7 @@ impl Shard {
         } else if self.is_dry_run() {
             // Looking for the old value would make it an agreed change, whatever level the client has asked for.
             self.check_sizes(key, value)?;
-            self.write_overlay(key, None, None)
+            self.write_overlay(key.token, deletion(key))
         } else {
             self.remove(key)
         }
@@ -143,7 +126,7 @@ impl Shard {
         if !self.has(key)? {
             return Ok(false);
         }
-        self.apply(key, None, None)
+        self.apply(key.token, deletion(key))
     }
 
     /// Deletes a key if it still has the value of `version`. Returns whether it had.
@@ -196,11 +179,11 @@ impl Shard {
         let found = self.look(key).map(|found| {
             let value = found.map(|record| record.value);
             scratch.extend_from_slice(value.unwrap_or_default());
-            value.is_some()
+            found.map(|record| record.value_type)
         });
         let result = match found {
-            Ok(true) => self.write(key, &scratch, expires_at),
-            other => other,
+            Ok(Some(value_type)) => self.write_as(key, value_type, &scratch, expires_at),
+            other => other.map(|_| false),
         };
         self.keep_scratch(scratch);
         result
@@ -246,23 +229,19 @@ impl Shard {
         })
     }
 
-    fn apply(
-        &mut self,
-        key: Key<'_>,
-        value: Option<&[u8]>,
-        expires_at: Option<WallTime>,
-    ) -> Result<bool, Error> {
+    /// Gives a mutation its version, and applies it.
+    fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool, Error> {
         if self.overlay.is_some() {
-            return self.write_overlay(key, value, expires_at);
+            return self.write_overlay(token, mutation);
         }
+        let key = Key { bytes: mutation.key, token };
         if self.has_log {
             self.ask_disk(key)?;
         }
         if let Some(index) = self.views().as_ref().and_then(|views| views.read_index.as_ref()) {
             index.prefetch(key.token);
         }
-        let version = self.clock.tick(self.now);
-        let mutation = Mutation { key: key.bytes, value, version, expires_at };
+        mutation.version = self.clock.tick(self.now);
         match self.replicated.apply(key.token, &mutation, self.now) {
             Ok(Applied::Won { replaced }) => {
                 if self.has_log {
@@ -299,8 +278,8 @@ impl Shard {
     }
 
     /// Keeps the buffer for the next use, unless it has grown large.
-    fn keep_scratch(&mut self, scratch: Vec<u8>) {
-        if scratch.capacity() <= 64 << 10 {
+    pub(super) fn keep_scratch(&mut self, scratch: Vec<u8>) {
+        if scratch.capacity() <= 128 << 10 {
             self.scratch = scratch;
         }
     }
@@ -416,7 +395,7 @@ impl Shard {
 impl Shard {
     /// Prepares to show a record: its mutation may have to become durable first, and for a call
     /// that cannot be run again the value is read at once.
-    fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
+    pub(super) fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
         self.hold_for(key);
         if self.reads_now {
             let found = self.replicated.store().peek(key.token, key.bytes, self.now);
@@ -661,6 +640,10 @@ impl Shard {
         self.durable = self.replicated.store().durable();
         self.is_failed = self.replicated.store().has_failed();
     }
+}
+
+const fn deletion(key: Key<'_>) -> Mutation<'_> {
+    Mutation::new(key.bytes, None, Version::ZERO)
 }
 
 /// Whether a lookup has found a value, which may be on disk.

@@ -27,6 +27,7 @@ impl Shard {
         views.expiring =
             (options.listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
         views.listener = options.listener;
+        views.changed = Some(Rc::clone(&self.changed));
         reporting
     }
 

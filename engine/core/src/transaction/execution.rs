@@ -283,12 +283,12 @@ impl WantedKey {
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
         let key = Key { bytes: &self.found.key, token: self.found.token };
         self.found.record = if self.needs_value {
-            shard.read(key)?.map(Versioned::from)
+            shard.read_any(key)?.map(Versioned::from)
         } else {
             if access == Access::Read {
                 shard.uses(key)?;
             }
-            let blank = |version| Versioned { value: Vec::new(), version, expires_at: None };
+            let blank = |version| Versioned::new(Vec::new(), version, None);
             shard.version_of(key)?.map(blank)
         };
         self.is_copied = true;

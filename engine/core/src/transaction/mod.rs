@@ -30,6 +30,7 @@ use crate::commands::scope::{Memo, PART_TIME, Rights, TransactionScope, run_requ
 use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
+use crate::pubsub::published;
 use crate::resp::{Protocol, Reply, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
@@ -86,6 +87,7 @@ pub(crate) struct TransactionProgress {
     /// The next request.
     next: usize,
     memo: Memo,
+    published: Vec<u8>,
     /// The replies so far.
     pub(crate) out: Vec<u8>,
 }
@@ -213,7 +215,7 @@ impl Transaction {
     ) -> Result<(), Error> {
         let scope = &mut scope.with_rights_of(self.rights.as_deref());
         scope.may_pause = true;
-        let TransactionProgress { next, memo, out } = progress;
+        let TransactionProgress { next, memo, published, out } = progress;
         if self.is_multi && out.is_empty() {
             for Watch { key, version } in &self.watches {
                 let key = scope.key(key);
@@ -226,14 +228,18 @@ impl Transaction {
             Reply::new(out, self.protocol).array(self.request_count());
         }
         let first = *next;
-        scope.memo = std::mem::take(memo);
+        (scope.memo, scope.published) = (std::mem::take(memo), std::mem::take(published));
         while *next < self.request_count() {
-            if *next > first && scope.must_pause() {
-                return Err(Error::Busy);
+            let must_pause = *next > first && scope.must_pause();
+            if let Err(error) =
+                if must_pause { Err(Error::Busy) } else { self.run_request(*next, scope, out) }
+            {
+                (*memo, *published) = (scope.take_memo(), std::mem::take(&mut scope.published));
+                return Err(error);
             }
-            self.run_request(*next, scope, out).inspect_err(|_| *memo = scope.take_memo())?;
             *next += 1;
         }
+        published::attach(out, &scope.published);
         Ok(())
     }
 

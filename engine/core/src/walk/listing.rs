@@ -6,11 +6,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use gridkv_cluster::{Slot, Token};
+use gridkv_cluster::{Slot, Token, ValueType};
 
 use super::{Cursor, STEP_SLOTS, WalkStep};
 use crate::commands::failure::Failure;
-use crate::commands::{integer, is_word};
+use crate::commands::{integer, is_word, text};
 use crate::glob;
 use crate::resp::{Protocol, Reply};
 
@@ -40,7 +40,8 @@ enum Kind {
 pub struct Listing {
     kind: Kind,
     pattern: Pattern,
-    wants_strings: bool,
+    /// `Some(None)` for a type of Redis that no value has here.
+    wanted_type: Option<Option<ValueType>>,
     slot: Option<Slot>,
     /// `None` at the end of all keys.
     next: Option<Token>,
@@ -79,7 +80,7 @@ impl Listing {
         let mut listing = Self {
             kind: Kind::Scan,
             pattern: Pattern::new(b"*"),
-            wants_strings: true,
+            wanted_type: None,
             slot: None,
             next: Some(Token::MIN),
             budget: 10,
@@ -120,7 +121,7 @@ impl Listing {
             } else if is_word(word, "MATCH") {
                 self.pattern = Pattern::new(value);
             } else if is_word(word, "TYPE") {
-                self.wants_strings = is_word(value, "string");
+                self.wanted_type = Some(parse_type(value)?);
             } else if is_word(word, "SLOT") && self.kind == Kind::ClusterScan {
                 let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
                 let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
@@ -132,6 +133,11 @@ impl Listing {
             }
         }
         Ok(())
+    }
+
+    /// The type to which the driver has to narrow the keys of each step.
+    pub fn wanted_type(&self) -> Option<ValueType> {
+        self.wanted_type.flatten()
     }
 
     /// True for CLUSTERSCAN: it covers all keys, whichever slots a connection sees.
@@ -174,7 +180,8 @@ impl Listing {
         }
         let piece = self.pieces.last_mut().expect("a listing has a piece");
         for key in keys {
-            if self.wants_strings && self.slot.is_none_or(|slot| slot == Slot::of(&key)) {
+            if self.wanted_type != Some(None) && self.slot.is_none_or(|slot| slot == Slot::of(&key))
+            {
                 // Bulk strings and arrays are the same in both protocols.
                 Reply::new(piece, Protocol::Resp2).bulk(&key);
                 self.key_count += 1;
@@ -246,6 +253,15 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     }
     tags
 });
+
+fn parse_type(word: &[u8]) -> Result<Option<ValueType>, Failure> {
+    let known =
+        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_word(word, it.name()));
+    if known.is_none() && !["list", "set", "zset", "stream"].iter().any(|it| is_word(word, it)) {
+        return Err(Failure::text(format!("ERR unknown type name '{}'", text(word))));
+    }
+    Ok(known)
+}
 
 /// The first token after a cursor of CLUSTERSCAN.
 fn position_of(cursor: &[u8]) -> Option<Token> {

@@ -73,7 +73,7 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
 
 fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
     let (commands, keys) = (selector.command_rules(), selector.key_rules());
-    for word in ["commands", &commands, "keys", &keys, "channels", "&*"] {
+    for word in ["commands", &commands, "keys", &keys, "channels", &selector.channel_rules()] {
         reply.bulk(word.as_bytes());
     }
 }
@@ -144,9 +144,10 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     }
     match user.check(command, words) {
         Ok(()) => call.reply.ok(),
-        Err(denied) if denied.reason == Reason::Key => {
+        Err(denied) if matches!(denied.reason, Reason::Key | Reason::Channel) => {
+            let what = denied.reason.name();
             let text =
-                format!("User {name} has no permissions to access the '{}' key", denied.object);
+                format!("User {name} has no permissions to access the '{}' {what}", denied.object);
             call.reply.bulk(text.as_bytes());
         }
         Err(denied) => call.reply.bulk(denied.sentence(&user).as_bytes()),

@@ -4,8 +4,8 @@ use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
 use super::{
-    RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, scan,
-    scripts, session, sync, transactions, two_keys,
+    RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, pubsub,
+    scan, scripts, session, sync, transactions, two_keys,
 };
 use crate::runtime::executor::Urgency;
 
@@ -36,7 +36,9 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("auth", Session(session::auth)),
     ("bgsave", task(persistence::background_save)),
     ("bitop", task(two_keys::combine_bits_in_steps)),
+    ("client|caching", Session(pubsub::caching)),
     ("client|getname", Session(session::client_name)),
+    ("client|getredir", Session(pubsub::redirect)),
     ("client|id", Session(session::client_id)),
     ("client|info", Session(session::client_info)),
     ("client|kill", task(node::client_kill)),
@@ -47,7 +49,8 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("client|reply", Session(session::set_reply_mode)),
     ("client|setinfo", Session(session::set_client_info)),
     ("client|setname", Session(session::set_client_name)),
-    ("client|trackinginfo", Session(session::tracking)),
+    ("client|tracking", task(pubsub::tracking)),
+    ("client|trackinginfo", Session(pubsub::tracking_info)),
     ("client|unblock", Session(session::zero)),
     ("client|unpause", task(pausing::unpause)),
     ("clusterscan", background(scan::list)),
@@ -105,6 +108,11 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("msetnx", task(two_keys::set_all_if_absent_in_steps)),
     ("multi", Session(transactions::multi)),
     ("ping", Session(session::ping)),
+    ("pubsub|channels", Session(pubsub::channels)),
+    ("pubsub|numpat", Session(pubsub::pattern_count)),
+    ("pubsub|numsub", Session(pubsub::subscriber_counts)),
+    ("pubsub|shardchannels", Session(pubsub::channels)),
+    ("pubsub|shardnumsub", Session(pubsub::subscriber_counts)),
     ("quit", Session(session::quit)),
     ("randomkey", task(scan::random_key)),
     ("readonly", Session(cluster::no_effect)),

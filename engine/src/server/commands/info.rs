@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::commands::text;
+use gridkv_core::pubsub::TopicKind;
 use gridkv_storage::LogStats;
 
 use super::TaskCall;
@@ -138,6 +139,8 @@ fn info_clients(report: &mut String, _: &TaskCall, figures: &Figures) {
     line(report, "connected_clients", figures.totals.all.client_count);
     line(report, "maxclients", figures.setting("maxclients"));
     line(report, "blocked_clients", 0);
+    line(report, "tracking_clients", figures.totals.all.tracking_counts[0]);
+    line(report, "pubsub_clients", figures.totals.all.subscriber_count);
 }
 
 fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
@@ -248,10 +251,25 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
     line(report, "evicted_keys", store.evicted_count);
     line(report, "keyspace_hits", store.hit_count);
     line(report, "keyspace_misses", store.miss_count);
+    let kinds = [
+        ("pubsub_channels", TopicKind::Channel),
+        ("pubsub_patterns", TopicKind::Pattern),
+        ("pubsubshard_channels", TopicKind::Shard),
+    ];
+    for (name, kind) in kinds {
+        line(report, name, call.handle.node().pubsub.directory.topic_count(kind));
+    }
+    line(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
+    line(report, "tracking_total_items", figures.totals.all.tracking_counts[1]);
+    line(report, "tracking_total_prefixes", figures.totals.all.tracking_counts[2]);
     line(report, "total_error_replies", counters.errors.total);
     let refusals = &call.handle.node().users.refusals;
-    for (name, reason) in [("auth", Reason::Login), ("cmd", Reason::Command), ("key", Reason::Key)]
-    {
+    for (name, reason) in [
+        ("auth", Reason::Login),
+        ("cmd", Reason::Command),
+        ("key", Reason::Key),
+        ("channel", Reason::Channel),
+    ] {
         line(report, &format!("acl_access_denied_{name}"), refusals.count(reason));
     }
     line(report, "client_output_buffer_limit_disconnections", counters.output_disconnects);

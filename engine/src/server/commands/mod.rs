@@ -10,6 +10,7 @@ pub(crate) mod latency;
 mod node;
 pub(crate) mod pausing;
 mod persistence;
+mod pubsub;
 mod scan;
 pub(crate) mod scope;
 mod scripts;

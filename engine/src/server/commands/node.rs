@@ -14,6 +14,7 @@ use super::session::describe;
 use super::{SessionCall, TaskCall};
 use crate::config::{ClientAddress, Config};
 use crate::runtime::Runtime;
+use crate::server::session::Client;
 use crate::settings::{NewValues, Unchanged};
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
@@ -47,7 +48,7 @@ pub(super) fn redis_settings(
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", settings.max_memory.unwrap_or(0).to_string()),
         ("maxmemory-policy", settings.eviction.name().to_owned()),
-        ("notify-keyspace-events", if has_changes { "KEg$" } else { "" }.to_owned()),
+        ("notify-keyspace-events", if has_changes { "KEg$h" } else { "" }.to_owned()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
         ("proto-max-bulk-len", settings.max_value.to_string()),
         ("protected-mode", if settings.is_protected { "yes" } else { "no" }.to_owned()),
@@ -206,7 +207,7 @@ pub(super) fn config_reset_stat(call: TaskCall) -> Task {
 /// `CLIENT LIST [TYPE type] [ID id ...]`
 pub(super) fn client_list(call: TaskCall) -> Task {
     Box::pin(async move {
-        let mut ids: Option<Vec<i64>> = None;
+        let (mut ids, mut wanted): (Option<Vec<i64>>, _) = (None, None);
         match call.arguments[2..].split_first() {
             None => {}
             Some((word, rest)) if is_word(word, "ID") && !rest.is_empty() => {
@@ -214,11 +215,11 @@ pub(super) fn client_list(call: TaskCall) -> Task {
                 ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
             }
             Some((word, [kind])) if is_word(word, "TYPE") => {
-                ids = (!is_normal(kind)?).then(Vec::new);
+                wanted = Some(parse_client_type(kind)?);
             }
             Some(_) => return Err(Failure::Syntax),
         }
-        let list = |runtime: &mut Runtime| {
+        let list = move |runtime: &mut Runtime| {
             let describe = |session: &crate::server::session::Session| {
                 let line = describe(
                     &session.client,
@@ -228,7 +229,11 @@ pub(super) fn client_list(call: TaskCall) -> Task {
                 );
                 (session.client.id, line)
             };
-            runtime.server.sessions().map(describe).collect::<Vec<_>>()
+            let sessions = runtime
+                .server
+                .sessions()
+                .filter(|it| wanted.is_none_or(|wanted| wanted == type_of(&it.client)));
+            sessions.map(describe).collect::<Vec<_>>()
         };
         let mut lines: Vec<_> =
             call.handle.on_all_cores(list).await?.into_iter().flatten().collect();
@@ -243,15 +248,15 @@ pub(super) fn client_list(call: TaskCall) -> Task {
     })
 }
 
-/// Whether a type of client is the only one that exists here. Fails for a type that is unknown in
-/// Redis, too.
-fn is_normal(kind: &[u8]) -> Result<bool, Failure> {
-    let others = ["master", "replica", "slave", "pubsub"];
-    match kind {
-        _ if is_word(kind, "normal") => Ok(true),
-        _ if others.iter().any(|other| is_word(kind, other)) => Ok(false),
-        _ => Err(Failure::text(format!("ERR Unknown client type '{}'", text(kind)))),
-    }
+/// One of Redis' types of clients, of which two exist here.
+fn parse_client_type(word: &[u8]) -> Result<&'static str, Failure> {
+    let known =
+        ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(word, it));
+    known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(word))))
+}
+
+const fn type_of(client: &Client) -> &'static str {
+    if client.is_subscribed() { "pubsub" } else { "normal" }
 }
 
 /// The clients that `CLIENT KILL` selects.
@@ -261,7 +266,7 @@ struct KillFilter {
     address: Option<Vec<u8>>,
     local_address: Option<Vec<u8>>,
     age_min: Option<Duration>,
-    nobody: bool,
+    client_type: Option<&'static str>,
     spared: Option<u64>,
 }
 
@@ -277,7 +282,7 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
             }
             _ if is_word(word, "ADDR") => filter.address = Some(value.clone()),
             _ if is_word(word, "LADDR") => filter.local_address = Some(value.clone()),
-            _ if is_word(word, "TYPE") => filter.nobody |= !is_normal(value)?,
+            _ if is_word(word, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
             _ if is_word(word, "USER") => {
                 if value != b"default" {
                     return Err(Failure::text(format!("ERR No such user '{}'", text(value))));
@@ -332,7 +337,7 @@ fn kill_on_core(runtime: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
     };
     let is_meant = |session: &&crate::server::session::Session| {
         let client = &session.client;
-        !filter.nobody
+        filter.client_type.is_none_or(|wanted| wanted == type_of(client))
             && filter.spared != Some(client.id)
             && filter.id.is_none_or(|id| id == client.id)
             && is_address(&filter.address, Some(&client.address))

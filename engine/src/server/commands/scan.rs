@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::time::Instant;
 
-use gridkv_cluster::{ShardRange, Token};
+use gridkv_cluster::{ShardRange, Token, ValueType};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_word;
 use gridkv_core::commands::strings::len_integer;
@@ -16,6 +16,7 @@ use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::TaskCall;
 use super::scope::leaders_of;
+use super::sync::all;
 use crate::cluster::redis_view::Leaders;
 use crate::handle::Handle;
 use crate::walk::{replicated, step_own};
@@ -37,10 +38,13 @@ pub(super) fn list(call: TaskCall) -> Task {
                 // The step ends where other nodes lead the slots, which may be soon.
                 let cost = keys.len().clamp(1, budget);
                 keys.retain(|key| pattern.matches(key));
-                listing.on_step((keys, next), cost)?;
+                listing
+                    .on_step((of_type(handle, keys, listing.wanted_type()).await?, next), cost)?;
             } else {
                 let step = step_own(handle, from, budget, move |key| pattern.matches(key));
-                listing.on_step(step.await?, budget)?;
+                let (keys, next) = step.await?;
+                listing
+                    .on_step((of_type(handle, keys, listing.wanted_type()).await?, next), budget)?;
             }
         }
         let mut pieces = listing.into_reply();
@@ -48,6 +52,27 @@ pub(super) fn list(call: TaskCall) -> Task {
         call.pieces.replace(pieces);
         Ok(())
     })
+}
+
+/// The keys with a value of that type, if one is wanted. An index does not know types, so each key is read.
+async fn of_type(
+    handle: &Handle,
+    keys: Vec<Vec<u8>>,
+    wanted: Option<ValueType>,
+) -> Result<Vec<Vec<u8>>, Error> {
+    const READ_COUNT: usize = 32;
+    if wanted.is_none() {
+        return Ok(keys);
+    }
+    let mut kept = Vec::new();
+    for keys in keys.chunks(READ_COUNT) {
+        for (key, found) in
+            keys.iter().zip(all(keys.iter().map(|key| handle.type_of(key)).collect()).await)
+        {
+            kept.extend((found? == wanted).then(|| key.clone()));
+        }
+    }
+    Ok(kept)
 }
 
 /// A walk ends when its client is gone.

@@ -4,6 +4,7 @@ use gridkv_core::acl::DEFAULT;
 use gridkv_core::acl::denied::Denied;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::resp::{Protocol, Reply};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -15,8 +16,8 @@ use crate::server::session::{Client, ReplyMode};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// The Redis version with which this server claims to be compatible.
-pub(crate) const REDIS_VERSION: &str = "7.2.4";
+/// The Redis version with which this server claims to be compatible. redis-py keeps no near cache with an earlier one.
+pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
 /// `PING [message]`
 pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
@@ -82,8 +83,9 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_evict = false;
     call.client.no_touch = false;
     call.client.scope.fix(None);
-    call.state.feed.remove(call.client.id);
-    call.client.subscriptions = (0, 0);
+    call.state.feed.reset(call.client.id);
+    call.client.subscriptions = [0; 3];
+    call.client.tracking = None;
     call.client.multi = None;
     call.client.watches.take();
     call.reply.simple("RESET");
@@ -222,7 +224,7 @@ pub(super) fn describe(
 ) -> String {
     let seconds = |then| state.now.saturating_duration_since(then).as_secs();
     let local = client.local_address.as_ref().map_or_else(String::new, ClientAddress::in_redis);
-    let (sub, psub) = client.subscriptions;
+    let [sub, psub, ssub] = client.subscriptions;
     let mut flags = String::new();
     if client.no_evict {
         flags.push('e');
@@ -233,13 +235,18 @@ pub(super) fn describe(
     if client.is_subscribed() {
         flags.push('P');
     }
+    if let Some(tracking) = &client.tracking {
+        flags.push('t');
+        flags.extend(tracking.is_redirect_broken.then_some('R'));
+        flags.extend((tracking.mode == Mode::Broadcast).then_some('B'));
+    }
     if flags.is_empty() {
         flags.push('N');
     }
     format!(
         "id={} addr={} laddr={local} fd=-1 name={} age={} idle={} flags={flags} db=0 sub={sub} psub={psub} \
-         ssub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread_bytes} \
-         tot-mem={memory_bytes} events=r cmd={} user={} redir=-1 resp={} lib-name={} \
+         ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread_bytes} \
+         tot-mem={memory_bytes} events=r cmd={} user={} redir={} resp={} lib-name={} \
          lib-ver={}\n",
         client.id,
         client.address.in_redis(),
@@ -248,6 +255,7 @@ pub(super) fn describe(
         seconds(client.active_at),
         client.last_command,
         client.user.name,
+        client.redirect(),
         if client.protocol == Protocol::Resp3 { 3 } else { 2 },
         text(&client.library_name),
         text(&client.library_version),
@@ -378,20 +386,6 @@ pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn done(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
-    Ok(())
-}
-
-/// `CLIENT TRACKINGINFO`: nothing is tracked.
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
-pub(super) fn tracking(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.map(3);
-    call.reply.bulk(b"flags");
-    call.reply.array(1);
-    call.reply.bulk(b"off");
-    call.reply.bulk(b"redirect");
-    call.reply.integer(-1);
-    call.reply.bulk(b"prefixes");
-    call.reply.array(0);
     Ok(())
 }
 

@@ -17,13 +17,14 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_word, text};
 use gridkv_core::error::Error;
 use gridkv_core::rdb::Writer;
-use gridkv_core::shard::Versioned;
+use gridkv_core::shard::{Key, Versioned};
 use gridkv_core::shards::{Shards, for_all};
 use gridkv_core::walk::Cursor;
 
 use super::{SessionCall, TaskCall};
 use crate::handle::Handle;
 use crate::runtime::Runtime;
+use crate::runtime::clock::wall_time;
 use crate::runtime::executor::pause;
 
 /// While a client has not read this many bytes, no further piece is made.
@@ -46,9 +47,9 @@ pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Fai
             while !keys.is_empty() {
                 let found = read(&call.handle, &mut keys).await?;
                 for (key, record) in &found {
-                    let Some(Versioned { value, expires_at, .. }) = record else { continue };
-                    let expires_at = expires_at.map(|at| at.as_millis());
-                    writer.entry(&mut out, key, value, expires_at);
+                    record
+                        .iter()
+                        .for_each(|record| writer.entry(&mut out, key, record, wall_time()));
                 }
                 send(&call, std::mem::take(&mut out)).await?;
             }
@@ -72,7 +73,7 @@ async fn read(
 ) -> Result<Vec<(Vec<u8>, Option<Versioned>)>, Error> {
     if handle.is_replicated() {
         let keys = keys.split_off(keys.len().saturating_sub(READ_COUNT));
-        let records = all(keys.iter().map(|key| handle.get_versioned(key)).collect()).await;
+        let records = all(keys.iter().map(|key| handle.get_any(key)).collect()).await;
         let records: Result<Vec<_>, Error> = records.into_iter().collect();
         return Ok(keys.into_iter().zip(records?).collect());
     }
@@ -86,7 +87,8 @@ async fn read(
         let (effort, rest) = (shards.effort().clone(), own.iter().enumerate());
         let fitting = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
         let records = for_all(fitting, |(_, key)| {
-            shards.of(shards.token_key().token(key)).get_versioned(key)
+            let key = Key::new(shards.token_key(), key);
+            Ok(shards.of(key.token).look(key)?.map(Versioned::from))
         })?;
         Ok((std::mem::take(&mut own), records))
     };
@@ -96,7 +98,7 @@ async fn read(
 }
 
 /// The results of futures that run at the same time, in order.
-async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
     std::future::poll_fn(|context| {
         let mut is_over = true;

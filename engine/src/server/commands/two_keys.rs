@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Token, ValueType, Version};
 use gridkv_core::commands::bits::{Combined, Operation};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::multi_key::{
@@ -25,9 +25,10 @@ use gridkv_core::commands::multi_key::{
 use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{integer, is_word};
+use gridkv_core::job::Access;
 use gridkv_core::resp::{Reply, Value, parse_reply};
 use gridkv_core::shard::overlay::{KeyRecord, Written};
-use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome};
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
 use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
 
@@ -67,12 +68,25 @@ pub(super) fn copy_in_steps(call: TaskCall) -> Task {
 }
 
 async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move) -> Result<Moved> {
-    let Some(found) = handle.get_versioned(source).await? else { return Ok(Moved::NoSource) };
-    let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
-    let expiry = found.expires_at.map_or(Expiry::Never, Expiry::At);
-    let options = SetOptions::default().with_expiry(expiry).with_condition(condition);
-    let outcome = handle.set_with(target, found.value, options).await?;
-    if outcome == SetOutcome::ConditionFailed {
+    let Some(found) = handle.get_any(source).await? else { return Ok(Moved::NoSource) };
+    let Versioned { value, value_type, expires_at, .. } = found;
+    let is_written = if value_type == ValueType::String {
+        let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
+        let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
+        let options = SetOptions::default().with_expiry(expiry).with_condition(condition);
+        handle.set_with(target, value, options).await? != SetOutcome::ConditionFailed
+    } else {
+        let write = move |shard: &mut Shard, key: &[u8]| {
+            let key = shard.key(key);
+            let is_free = shard.look(key)?.is_none() || how.replaces_target;
+            if is_free {
+                shard.write_as(key, value_type, &value, expires_at)?;
+            }
+            Ok(is_free)
+        };
+        handle.on_owner(Access::Write, target.to_vec(), write).await?
+    };
+    if !is_written {
         return Ok(Moved::TargetExists);
     }
     if how.removes_source {
@@ -143,7 +157,7 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
         let command = command_of(words[0], || None).expect("the command is in the table");
         let mut keys = BTreeSet::new();
         for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
-            let record = call.handle.get_versioned(key).await?;
+            let record = call.handle.get_any(key).await?;
             found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
         }
         let token = found.first().map_or(Token::MIN, |found| found.token);
@@ -212,6 +226,11 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
 /// The values of the first two arguments; empty for a key without one.
 async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let (a, b) = (&call.arguments[1], &call.arguments[2]);
+    if [call.handle.type_of(a).await?, call.handle.type_of(b).await?]
+        .contains(&Some(ValueType::Hash))
+    {
+        return Err(Failure::text("ERR The specified keys must contain string values"));
+    }
     if call.handle.is_replicated() {
         return Ok(
             [call.handle.get(a).await?, call.handle.get(b).await?].map(Option::unwrap_or_default)

@@ -11,6 +11,7 @@ use gridkv_core::resp::Protocol;
 use crate::config::ClientAddress;
 use crate::server::commands::scope::{Caller, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
+use crate::server::feed::near_caches::Tracking;
 
 /// Whether the client gets replies (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,8 +53,10 @@ pub(crate) struct Client {
     pub(crate) level: Level,
     /// The keys that its commands over all keys use.
     pub(crate) scope: ScopeCell,
-    /// The numbers of channels and of patterns to which it has subscribed.
-    pub(crate) subscriptions: (usize, usize),
+    /// The numbers of channels, patterns and shard channels to which it has subscribed.
+    pub(crate) subscriptions: [usize; 3],
+    /// Set while it has a near cache.
+    pub(crate) tracking: Option<Box<Tracking>>,
     /// The requests that it has queued since MULTI.
     pub(crate) multi: Option<Box<Multi>>,
     pub(crate) watches: Watches,
@@ -61,9 +64,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Whether it has subscribed to changes of keys.
+    /// The client that gets its invalidations: 0 for itself, -1 without tracking.
+    pub(crate) fn redirect(&self) -> i64 {
+        self.tracking.as_ref().map_or(-1, |it| it.redirect.unwrap_or(0).cast_signed())
+    }
+
     pub(crate) const fn is_subscribed(&self) -> bool {
-        self.subscriptions.0 + self.subscriptions.1 > 0
+        !matches!(self.subscriptions, [0, 0, 0])
     }
 
     /// Whether it only accepts messages: in RESP2 they cannot be told from replies.

@@ -24,7 +24,7 @@ use gridkv_cluster::Token;
 use gridkv_core::account::Effort;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{Command, Flag};
+use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::replies::{Complete, Replies};
 use gridkv_core::reply_to::Part;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
@@ -106,7 +106,7 @@ pub(super) enum Pause {
     Input,
     /// Replies must leave first, or come from other cores or tasks.
     Replies,
-    /// The links to another core have no room, or clients are paused.
+    /// The links to another core have no room, subscribers are behind, or clients are paused.
     Room,
     /// Too much waits in the core.
     Full,
@@ -130,6 +130,10 @@ pub(crate) struct Session {
     pub(super) is_queued: bool,
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
+    /// Whether it was sent messages in this turn.
+    pub(super) is_told: bool,
+    /// Messages that wait for the end of a reply.
+    deferred: Vec<u8>,
     /// Bytes of the output that is being sent.
     pub(super) sending_bytes: usize,
     /// Bytes of unread replies that the core has counted for it.
@@ -175,6 +179,8 @@ impl Session {
             is_queued: false,
             is_ready: false,
             is_stalled: false,
+            is_told: false,
+            deferred: Vec::new(),
             sending_bytes: 0,
             counted_bytes: 0,
             is_stranger: false,
@@ -207,9 +213,10 @@ impl Session {
                 self.client.level = level;
                 self.is_in_steps = false;
                 steps.at += done;
-                if steps.at < steps.bytes.len() {
+                // The last one may be declined, and served again: no message must come before its reply.
+                if steps.at < steps.bytes.len() || self.barrier.is_some() {
                     self.steps = Some(steps);
-                    return (consumed, pause);
+                    return (consumed, if self.barrier.is_some() { Pause::Replies } else { pause });
                 }
                 self.end_request();
             }
@@ -432,17 +439,7 @@ impl Session {
             };
             self.client.last_command = command.name;
             let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
-            if let Some(failure) = self.obstacle(command, arguments.len()) {
-                self.refuse(state, &failure);
-            } else if !self.client.user.is_free()
-                && let Err(denied) = self.client.user.check(command, &arguments)
-            {
-                self.deny(state, denied);
-            } else {
-                state.latencies.begin(command);
-                let header = self.header(command, parsed.token);
-                self.admit(state, header, command, &arguments, request.len());
-            }
+            self.check_and_admit(state, (command, parsed.token), &arguments, request.len());
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
             state.latencies.end(request.len(), reply_bytes, has_failed);
@@ -464,6 +461,31 @@ impl Session {
         None
     }
 
+    #[inline]
+    fn check_and_admit(
+        &mut self,
+        state: &mut CoreState,
+        (command, token): (&'static Command, Token),
+        arguments: &[&[u8]],
+        request_bytes: usize,
+    ) {
+        if let Some(failure) = self.obstacle(command, arguments.len()) {
+            self.refuse(state, &failure);
+        } else if (!self.client.user.is_free() || command.has_channels())
+            && let Err(denied) = self.client.user.check(command, arguments)
+        {
+            self.deny(state, denied);
+        } else {
+            state.latencies.begin(command);
+            let header = self.header(command, token);
+            if self.client.tracking.is_none() {
+                self.admit(state, header, command, arguments, request_bytes);
+            } else {
+                self.admit_tracked(state, header, arguments, request_bytes);
+            }
+        }
+    }
+
     /// Tasks and transactions reach other cores on ways of their own, which could be faster, so earlier requests are
     /// answered first.
     #[inline]
@@ -483,6 +505,13 @@ impl Session {
         // To the client all steps are one request.
         if self.is_in_steps || self.steps.is_some() {
             return;
+        }
+        if !self.deferred.is_empty() {
+            self.replies.buffer().extend(std::mem::take(&mut self.deferred));
+        }
+        if let Some(tracking) = &mut self.client.tracking {
+            tracking.is_exception &=
+                self.client.multi.is_some() || self.client.last_command == "client|caching";
         }
         match self.client.reply_mode {
             ReplyMode::SkipNext => self.client.reply_mode = ReplyMode::Skip,
@@ -536,7 +565,14 @@ impl Session {
     fn look_up_user(&mut self, state: &CoreState) {
         self.client.users_version = state.node.users.version();
         match state.node.users.get(&self.client.user.name) {
-            Some(user) if user.is_on => self.client.user = user,
+            Some(user) if user.is_on => {
+                self.client.user = user;
+                if !state.feed.may_keep(&self.client) {
+                    self.fail_connection(&Failure::text(
+                        "NOPERM the user has lost the right to a channel",
+                    ));
+                }
+            }
             _ if !self.client.is_authenticated => {}
             _ => self.fail_connection(&Failure::text("ERR the user of this connection is gone")),
         }
@@ -558,10 +594,11 @@ impl Session {
     pub(super) fn fail_connection(&mut self, failure: &Failure) {
         Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
         self.parser = Parser::new();
-        self.input = Vec::new();
-        self.piecewise = None;
+        // A reply that lacks parts would never leave, nor the error behind it.
+        let is_stuck = self.piecewise.take().is_some_and(|it| it.has_one_reply());
         self.steps = None;
-        self.phase = Phase::Finishing;
+        self.phase =
+            if is_stuck { Phase::Lingering(self.client.active_at) } else { Phase::Finishing };
     }
 
     /// Whether no request is running and all output was sent.
@@ -577,13 +614,19 @@ impl Session {
 
     /// Bytes of replies that the client has not read.
     pub(crate) fn unread_bytes(&self) -> usize {
-        self.replies.len() + self.sending_bytes
+        self.queued_bytes() + self.sending_bytes
+    }
+
+    /// The part of them that is not being sent yet.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.replies.len() + self.deferred.len()
     }
 
     /// Memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let steps_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes.len());
-        let own_bytes = size_of::<Self>() + self.input.capacity() + steps_bytes;
+        let own_bytes =
+            size_of::<Self>() + self.input.capacity() + self.deferred.capacity() + steps_bytes;
         own_bytes + self.replies.memory_bytes() + self.sending_bytes
     }
 }
@@ -595,6 +638,9 @@ fn blocks(state: &CoreState, command: &Command, token: Token) -> Option<Pause> {
     if let Some(paused) = state.paused
         && paused.holds_up(command)
     {
+        return Some(Pause::Room);
+    }
+    if state.routing.router.is_full() && matches!(command.run, Run::Publish(_)) {
         return Some(Pause::Room);
     }
     if command.keys.first == 0 {

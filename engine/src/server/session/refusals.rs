@@ -81,7 +81,7 @@ fn unknown_command(arguments: &[&[u8]]) -> Failure {
     let name = text(&arguments[0][..arguments[0].len().min(128)]);
     if let Some(family) = family_of(&name) {
         return Failure::text(format!(
-            "ERR unknown command '{name}': GridKV keeps strings, and no {family} (see clients.md)"
+            "ERR unknown command '{name}': GridKV keeps strings and hashes, and no {family} (see engine/docs/clients.md)"
         ));
     }
     let mut shown = String::new();

@@ -88,12 +88,13 @@ impl Session {
             }
             Run::Exec => self.exec(state),
             Run::With => self.run_with(state, arguments),
-            Run::Subscribe { begins: true, are_patterns } => {
-                self.subscribe(state, arguments, are_patterns);
+            Run::Subscribe { begins: true, kind } => {
+                self.subscribe(state, command, kind, arguments);
             }
-            Run::Subscribe { begins: false, are_patterns } => {
-                self.unsubscribe(state, arguments, are_patterns);
+            Run::Subscribe { begins: false, kind } => {
+                self.unsubscribe(state, command, kind, arguments);
             }
+            Run::Publish(kind) => self.publish(state, kind, arguments),
             Run::Digest => unreachable!("a digest is replaced by its script"),
             Run::MultiKey(_) => self.run_atomic(state, command, arguments),
         }
@@ -127,7 +128,17 @@ impl Session {
 
     #[inline]
     pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
-        RequestHeader { command, protocol: self.client.protocol, token, level: self.client.level }
+        let writer = match &self.client.tracking {
+            Some(tracking) if tracking.skips_own => self.client.id,
+            _ => 0,
+        };
+        RequestHeader {
+            command,
+            protocol: self.client.protocol,
+            token,
+            level: self.client.level,
+            writer,
+        }
     }
 
     /// Runs a command about the connection, or starts the task of a command.
@@ -210,6 +221,9 @@ impl Session {
         state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
         let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
         assert_eq!(reserved, reply_slot, "a late reply has the place that the core was told");
+        if header.command.may_outgrow_values(arguments) {
+            self.barrier = Some(reserved.sequence);
+        }
     }
 
     /// Runs one part of the reply `sequence`.

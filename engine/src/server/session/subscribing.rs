@@ -1,12 +1,17 @@
-//! The subscriptions of a client: see [`feed`](crate::server::feed).
+//! The subscriptions, messages and near cache of a client: see [`feed`](crate::server::feed).
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{Command, Run, text};
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{Command, Flag, Run, check_channel};
+use gridkv_core::pubsub::TopicKind;
+use gridkv_core::pubsub::tracking::Mode;
+use gridkv_core::replies::Gather;
+use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
 use super::Session;
 use crate::runtime::CoreState;
-use crate::server::feed::{Feed, is_served};
+use crate::server::feed::Feed;
 
 /// Whether a client with subscriptions may send it in RESP2.
 pub(super) fn is_heard(command: &Command) -> bool {
@@ -24,67 +29,138 @@ pub(super) fn deaf_to(command: &Command) -> Failure {
 }
 
 impl Session {
-    /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`
-    pub(super) fn subscribe(&mut self, state: &mut CoreState, words: &[&[u8]], are_patterns: bool) {
-        if let Some(silent) = words[1..].iter().find(|name| !is_served(name, are_patterns)) {
-            let failure = format!(
-                "ERR nothing is ever said on '{}': there are __keyspace@0__:KEY and __keyevent@0__:EVENT",
-                text(silent)
-            );
-            return self.refuse(state, &Failure::text(failure));
+    /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`, `SSUBSCRIBE channel [channel ...]`
+    pub(super) fn subscribe(
+        &mut self,
+        state: &mut CoreState,
+        command: &Command,
+        kind: TopicKind,
+        words: &[&[u8]],
+    ) {
+        let mut replies = Vec::new();
+        let subscribed = words[1..].iter().try_for_each(|name| {
+            Feed::subscribe(state, &self.client, self.connection, kind, name)?;
+            self.note_subscription(state, command, kind, Some(name), &mut replies);
+            Ok(())
+        });
+        // In a cluster the replies wait behind an empty one, until the other nodes know.
+        if state.node.pubsub.has_unconfirmed() {
+            let reply_slot = self.wait(state, Gather::One, 1, words);
+            state.when_confirmed(Box::new(move |runtime| {
+                runtime.server.deliver_pieces(&mut runtime.state, reply_slot, Vec::new());
+            }));
         }
-        for name in &words[1..] {
-            if let Err(failure) = Feed::subscribe(
-                state,
-                self.client.id,
-                self.connection,
-                &self.client.user,
-                name,
-                are_patterns,
-            ) {
-                return self.refuse(state, &failure);
-            }
-            let kind = if are_patterns { "psubscribe" } else { "subscribe" };
-            self.note_subscription(state, kind, Some(name));
+        self.replies.buffer().extend(replies);
+        if let Err(failure) = subscribed {
+            self.refuse(state, &failure);
         }
     }
 
-    /// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE [pattern ...]`: without arguments, ends all
-    /// subscriptions.
+    /// `UNSUBSCRIBE [channel ...]` and its like: without arguments, ends all subscriptions of the kind.
     pub(super) fn unsubscribe(
         &mut self,
         state: &mut CoreState,
+        command: &Command,
+        kind: TopicKind,
         words: &[&[u8]],
-        are_patterns: bool,
     ) {
         let names = match words {
-            [_] => state.feed.names(self.client.id, are_patterns),
+            [_] => state.feed.names(self.client.id, kind),
             _ => words[1..].iter().map(|name| name.to_vec()).collect(),
         };
-        let kind = if are_patterns { "punsubscribe" } else { "unsubscribe" };
+        let mut replies = Vec::new();
         if names.is_empty() {
-            self.note_subscription(state, kind, None);
+            self.note_subscription(state, command, kind, None, &mut replies);
         }
         for name in names {
-            state.feed.unsubscribe(self.client.id, &name, are_patterns);
-            self.note_subscription(state, kind, Some(&name));
+            state.feed.unsubscribe(self.client.id, kind, &name);
+            self.note_subscription(state, command, kind, Some(&name), &mut replies);
         }
+        self.replies.buffer().extend(replies);
     }
 
-    /// Replies with the change of a subscription, and the number of subscriptions.
-    fn note_subscription(&mut self, state: &CoreState, kind: &str, name: Option<&[u8]>) {
-        let counts = state.feed.counts(self.client.id);
-        self.client.subscriptions = counts;
-        if self.is_mute() {
-            return;
-        }
-        let mut reply = Reply::new(self.replies.buffer(), self.client.protocol);
+    /// Replies with the change of a subscription, and the number of subscriptions; also after `CLIENT REPLY OFF`.
+    fn note_subscription(
+        &mut self,
+        state: &CoreState,
+        command: &Command,
+        kind: TopicKind,
+        name: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) {
+        self.client.subscriptions = state.feed.counts(self.client.id);
+        let [channels, patterns, shard_channels] = self.client.subscriptions;
+        let mut reply = Reply::new(out, self.client.protocol);
         reply.push(3);
-        reply.bulk(kind.as_bytes());
+        reply.bulk(command.name.as_bytes());
         match name {
             Some(name) => reply.bulk(name),
             None => reply.null(),
         }
-        reply.integer(i64::try_from(counts.0 + counts.1).expect("the count fits 63 bits"));
+        reply.integer(len_integer(if kind == TopicKind::Shard {
+            shard_channels
+        } else {
+            channels + patterns
+        }));
+    }
+
+    /// `PUBLISH channel message`, `SPUBLISH channel message`
+    pub(super) fn publish(&mut self, state: &mut CoreState, kind: TopicKind, words: &[&[u8]]) {
+        if let Err(failure) = check_channel(words[1]) {
+            return self.refuse(state, &failure);
+        }
+        let count = state.routing.router.publish(kind, words[1], words[2]);
+        if !self.is_mute() {
+            Reply::new(self.replies.buffer(), self.client.protocol).integer(len_integer(count));
+        }
+    }
+
+    /// The buffer for one message that no request has asked for. It must not come between the parts of a reply.
+    #[inline]
+    pub(in crate::server) fn pushes(&mut self) -> &mut Vec<u8> {
+        if self.piecewise.is_some() || self.steps.is_some() {
+            return &mut self.deferred;
+        }
+        self.replies.begin();
+        self.replies.buffer()
+    }
+
+    /// Admits a request of a client with a near cache, after noting the keys that it may cache.
+    #[cold]
+    pub(super) fn admit_tracked(
+        &mut self,
+        state: &mut CoreState,
+        header: RequestHeader,
+        words: &[&[u8]],
+        request_bytes: usize,
+    ) {
+        let (command, id) = (header.command, self.client.id);
+        let tracking = self.client.tracking.as_ref().expect("the client has a near cache");
+        // The steps of a transaction do not know what was asked for it as a whole.
+        let mut is_cached = match tracking.mode {
+            Mode::Broadcast => false,
+            Mode::Reads => true,
+            Mode::OptIn => tracking.is_exception || self.is_in_steps,
+            Mode::OptOut => !tracking.is_exception || self.is_in_steps,
+        };
+        let mut note = |command: &Command, words: &[&[u8]]| {
+            is_cached |= command.name == "client|caching" && tracking.mode == Mode::OptIn;
+            if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
+                command.keys_of(words).iter().for_each(|key| state.feed.trackers.on_read(id, key));
+            }
+        };
+        match self.client.multi.as_ref().map(|multi| &multi.transaction) {
+            None => note(command, words),
+            Some(queued) if matches!(command.run, Run::Exec) => {
+                (0..queued.request_count())
+                    .for_each(|at| note(queued.command(at), &queued.words(at)));
+            }
+            Some(_) => {}
+        }
+        // The end of a transaction may let the writes of others run.
+        let is_own = matches!(command.run, Run::Key(_) | Run::Each(_));
+        state.core.shards.changed().set_writer(if is_own { header.writer } else { 0 });
+        self.admit(state, header, command, words, request_bytes);
+        state.core.shards.changed().set_writer(0);
     }
 }

@@ -167,7 +167,7 @@ impl Session {
             let text = "EXECABORT Transaction discarded because of: ERR WATCH does not hold for administrative commands";
             return self.refuse(state, &Failure::text(text));
         }
-        if !self.client.user.is_free() {
+        if !self.client.user.has_all_rights() {
             self.check_again(state, &mut multi.transaction);
         }
         self.run_transaction(state, multi.transaction);
@@ -200,9 +200,14 @@ impl Session {
         }
         let (rights, protocol) = (self.rights(), self.client.protocol);
         let request = AtomicRequest { command, words, protocol, rights: rights.as_deref() };
+        state.core.shards.changed().set_writer(self.header(command, Token::MIN).writer);
         let out = self.replies.buffer();
         let before = out.len();
-        if let Some(Done { hold, .. }) = state.core.attempt_atomic(request, out) {
+        let done = state.core.attempt_atomic(request, out);
+        state.core.shards.changed().set_writer(0);
+        if let Some(Done { hold, .. }) = done {
+            let reply_len = state.publish_attached(&out[before..]).len();
+            out.truncate(before + reply_len);
             state.counters.errors.count_reply(&out[before..]);
             return self.end_local(state, before, Part::Reply, hold);
         }
@@ -214,7 +219,7 @@ impl Session {
 
     /// The rights of the client's scripts; `None` for all.
     fn rights(&self) -> Option<Arc<dyn Rights>> {
-        if self.client.user.is_free() { None } else { Some(self.client.user.clone()) }
+        if self.client.user.has_all_rights() { None } else { Some(self.client.user.clone()) }
     }
 
     /// Runs a transaction as one, or in steps if that is not possible.
@@ -232,9 +237,10 @@ impl Session {
         let Some(Done { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.wait_alone(state, &[]), reply_slot);
         };
-        state.counters.errors.count_reply(&result);
+        let result = state.publish_attached(&result);
+        state.counters.errors.count_reply(result);
         let before = self.replies.buffer().len();
-        self.replies.buffer().extend_from_slice(&result);
+        self.replies.buffer().extend_from_slice(result);
         self.end_local(state, before, Part::Reply, hold);
     }
 
@@ -243,7 +249,10 @@ impl Session {
         let (mut deadline, mut is_late) = (None, false);
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
-            if command.keys.first > 0 || transaction.reply(index).is_some() {
+            if command.keys.first > 0
+                || command.runs_in_transaction()
+                || transaction.reply(index).is_some()
+            {
                 continue;
             }
             let before = self.replies.buffer().len();

@@ -17,7 +17,7 @@ impl Run {
         }
         let mutations = written.iter().map(|(key, written)| {
             let (value, version) = (written.value.as_deref(), written.version);
-            (contract::token_of(key), Mutation { key, value, version, expires_at: None })
+            (contract::token_of(key), Mutation::new(key, value, version))
         });
         let mutations: Vec<_> = mutations.collect();
         self.done.writes += 1;

@@ -64,7 +64,7 @@ impl Rig {
     fn append(&mut self, value_len: usize, priority: Priority) -> Result<Place, Refusal> {
         self.number += 1;
         let (value, version) = (vec![7; value_len], version(self.number));
-        let mutation = Mutation { key: b"key", value: Some(&value), version, expires_at: None };
+        let mutation = Mutation::new(b"key", Some(&value), version);
         let (token, fingerprint) = (Token(0), 0);
         let kind = Kind::Value;
         self.log.append(&Append {

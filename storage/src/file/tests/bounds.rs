@@ -70,7 +70,7 @@ fn bound_below_the_index_refuses_without_spinning() {
     let bound = store.index.memory_bytes() - 1;
     store.set_memory_limit(Some(bound), Eviction::Lfu);
     let version = contract::version(9_000);
-    let mutation = Mutation { key: b"new", value: Some(&VALUE), version, expires_at: None };
+    let mutation = Mutation::new(b"new", Some(&VALUE), version);
     let refused = store.apply(contract::token_of(b"new"), &mutation, START);
     assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}");
     assert!(turns(&mut store, 1_000) < 1_000, "what cannot be freed is not tried for ever");
@@ -104,7 +104,7 @@ fn expiry_collection_keeps_its_budget() {
     let expires_at = Some(START + Duration::from_millis(1));
     for number in 1..=20_000_u64 {
         let (key, version) = (number.to_be_bytes(), contract::version(number));
-        let mutation = Mutation { key: &key, value: Some(b"v"), version, expires_at };
+        let mutation = Mutation::new(&key, Some(b"v"), version).with_expiry(expires_at);
         while let Err(Error::Busy(ticket)) = store.apply(contract::token_of(&key), &mutation, START)
         {
             contract::wait_for(&mut store, ticket);

@@ -18,7 +18,8 @@ use std::path::PathBuf;
 
 use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
-use crate::file::format::FORMAT;
+use crate::file::format::{FORMAT, FORMAT_MIN};
+use gridkv_cluster::ValueType;
 
 const LINE_BYTES: usize = 32;
 const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
@@ -134,8 +135,12 @@ fn log_is_written_as_ever() {
 type Expected<'a> = (&'a [u8], &'a [u8], u64, Option<WallTime>);
 
 #[test]
-fn fixture_of_the_format_is_read() {
-    let mut rig = Rig::open(fixture(FORMAT), small());
+fn fixtures_of_all_formats_are_read() {
+    (FORMAT_MIN..=FORMAT).for_each(read_fixture);
+}
+
+fn read_fixture(format: u32) {
+    let mut rig = Rig::open(fixture(format), small());
     let expected = Recovered {
         has_checkpoint: false,
         segment_count: 2,
@@ -159,7 +164,10 @@ fn fixture_of_the_format_is_read() {
         let ticket = rig.store.load_now(contract::token_of(key), key).unwrap();
         let found = rig.store.peek(contract::token_of(key), key, rig.now).record().unwrap();
         let version = contract::version(version);
-        assert_eq!(found, Some(Record { value, version, expires_at }));
+        assert_eq!(
+            found,
+            Some(Record { value, version, expires_at, value_type: ValueType::String })
+        );
         rig.store.release(ticket);
     }
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));

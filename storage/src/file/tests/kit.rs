@@ -74,7 +74,7 @@ impl<D: Disk> Rig<D> {
     ) -> Result<Applied, Error> {
         self.version += 1;
         let version = contract::version(self.version);
-        let mutation = Mutation { key, value, version, expires_at };
+        let mutation = Mutation::new(key, value, version).with_expiry(expires_at);
         self.store.apply(contract::token_of(key), &mutation, self.now)
     }
 

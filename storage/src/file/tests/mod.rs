@@ -103,7 +103,7 @@ fn open(disk: &SimulatedDisk, setup: &Setup) -> (FileStorage<SimulatedDisk>, Rec
 
 fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number: u64) {
     let version = contract::version(number);
-    let mutation = Mutation { key, value: Some(value), version, expires_at: None };
+    let mutation = Mutation::new(key, Some(value), version);
     loop {
         match store.apply(contract::token_of(key), &mutation, START) {
             Ok(_) => return,

@@ -19,7 +19,7 @@ fn restore_leaves_out_what_a_flush_removed() {
     let mut late = open_shard(&from[0], 0);
     for number in [1, 3] {
         let (key, version) = ([number as u8], contract::version(number));
-        let mutation = Mutation { key: &key, value: Some(b"v"), version, expires_at: None };
+        let mutation = Mutation::new(&key, Some(b"v"), version);
         late.apply(late.token_key.token(&key), &mutation, START).unwrap();
     }
     late.close();

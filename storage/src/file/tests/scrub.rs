@@ -78,7 +78,7 @@ fn damaged_record_is_missing_until_repaired() {
     let [(token, version)] = lost[..] else { panic!("one is missing: {lost:?}") };
     let (lost, value) = (key(3), &model[&key(3)]);
     assert_eq!(token, contract::token_of(&lost));
-    let mutation = Mutation { key: &lost, value: Some(value), version, expires_at: None };
+    let mutation = Mutation::new(&lost, Some(value), version);
     for outcome in [Applied::Won { replaced: true }, Applied::Superseded] {
         assert_eq!(rig.store.apply(token, &mutation, rig.now), Ok(outcome));
     }

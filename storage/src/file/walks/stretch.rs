@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use gridkv_cluster::{Instant, Version};
+use gridkv_cluster::{Instant, Mutation, ValueType, Version};
 
 use super::chunk::Part;
 use crate::backend::{ReadError, Ticket};
@@ -31,6 +31,7 @@ struct Bytes {
     start: u32,
     key_len: u32,
     value_len: Option<u32>,
+    value_type: ValueType,
     version: Version,
 }
 
@@ -42,13 +43,6 @@ pub(super) struct Unread {
     place: Place,
     /// Set for a record that is read by itself: the number of its bytes that are sure to suffice.
     pub(super) whole_bytes: Option<usize>,
-}
-
-/// What was read of a record.
-pub(super) struct Read<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) value: Option<&'a [u8]>,
-    pub(super) version: Version,
 }
 
 pub(super) struct Stretch {
@@ -133,11 +127,13 @@ impl Stretch {
         spans.then(|| self.items.binary_search_by_key(&ident, |it| it.ident).ok()).flatten()
     }
 
-    pub(super) fn find(&self, ident: Ident) -> Option<Read<'_>> {
-        let Bytes { start, key_len, value_len, version } =
+    /// What was read of a record: no expiry, and perhaps no value.
+    pub(super) fn find(&self, ident: Ident) -> Option<Mutation<'_>> {
+        let Bytes { start, key_len, value_len, value_type, version } =
             self.items[self.place_of(ident)?].bytes?;
         let (key, rest) = self.bytes[start as usize..].split_at(key_len as usize);
-        Some(Read { key, value: value_len.map(|len| &rest[..len as usize]), version })
+        let value = value_len.map(|len| &rest[..len as usize]);
+        Some(Mutation { key, value, value_type, version, expires_at: None })
     }
 
     /// Memory in bytes.
@@ -156,9 +152,9 @@ impl Stretch {
     }
 
     /// Keeps the record that was added last, which is in memory.
-    pub(super) fn put_last(&mut self, key: &[u8], value: Option<&[u8]>, version: Version) {
+    pub(super) fn put_last(&mut self, record: &Mutation<'_>) {
         let last = self.unread.pop().expect("an unread item was added");
-        self.put(last.item, key, value, version);
+        self.put(last.item, record);
     }
 
     pub(super) fn end_selection(&mut self, end: Option<u64>) {
@@ -167,13 +163,8 @@ impl Stretch {
     }
 
     /// Keeps what was read of a record. Returns true.
-    pub(super) fn put(
-        &mut self,
-        item: u32,
-        key: &[u8],
-        value: Option<&[u8]>,
-        version: Version,
-    ) -> bool {
+    pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) -> bool {
+        let Mutation { key, value, value_type, version, .. } = *record;
         // The stretch may have been shortened.
         if let Some(item) = self.items.get_mut(item as usize) {
             let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
@@ -181,7 +172,7 @@ impl Stretch {
             self.bytes.extend_from_slice(key);
             self.bytes.extend_from_slice(value.unwrap_or_default());
             let (key_len, value_len) = (len(key), value.map(len));
-            item.bytes = Some(Bytes { start, key_len, value_len, version });
+            item.bytes = Some(Bytes { start, key_len, value_len, value_type, version });
         }
         true
     }
@@ -232,7 +223,7 @@ mod tests {
         stretch.end_selection(None);
         let key = |item: u32| vec![item as u8; 64 << 10];
         for item in (0..64).rev() {
-            stretch.put(item, &key(item), None, Version::ZERO);
+            stretch.put(item, &Mutation::new(&key(item), None, Version::ZERO));
             stretch.keep_within_bounds();
             assert!(stretch.bytes.len() <= BYTES_MAX);
         }

@@ -31,7 +31,7 @@ impl Cache {
         let version = Version { timestamp: Timestamp(self.write_count), node: NodeId(1) };
         let (key, value, expires_at) =
             (&number.to_le_bytes(), vec![7; len], self.ttl.map(|it| self.now + it));
-        let mutation = Mutation { key, value: Some(&value), version, expires_at };
+        let mutation = Mutation::new(key, Some(&value), version).with_expiry(expires_at);
         self.store.apply(token_of(key), &mutation, self.now).map(drop)
     }
 

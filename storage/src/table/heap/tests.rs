@@ -49,7 +49,7 @@ impl Heap {
 
 fn mutation<'a>(key: &'a [u8], value: Option<&'a [u8]>, expires: Option<u64>) -> Mutation<'a> {
     let version = Version { timestamp: Timestamp(7), node: NodeId(u16::MAX) };
-    Mutation { key, value, version, expires_at: expires.map(WallTime::from_millis) }
+    Mutation::new(key, value, version).with_expiry(expires.map(WallTime::from_millis))
 }
 
 fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {

@@ -73,7 +73,7 @@ fn no_items() -> Items {
 fn insert(segment: &mut Segment, items: &mut Items, token: u64, expires_at: Option<u64>) -> usize {
     let expires_at = expires_at.map(WallTime::from_millis);
     let (key, version) = (&token.to_be_bytes(), Version::ZERO);
-    let mutation = Mutation { key, value: Some(b"v"), version, expires_at };
+    let mutation = Mutation::new(key, Some(b"v"), version).with_expiry(expires_at);
     let slot = items.heap.insert(&mutation);
     segment.insert(token, Tag::of(token), slot, &items.heap)
 }

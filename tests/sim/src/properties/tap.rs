@@ -61,6 +61,7 @@ impl World {
 
     fn tap_request(&mut self, (from, to): (Port, Port), ask: Ask, mutation: &Mutation<'_>) {
         let Some(key) = number_of(mutation.key) else { return };
+        let ask = Ask { kind: ask.kind.in_full(), ..ask };
         let (replica, version, node) = (to.0, mutation.version, &self.nodes[to.0]);
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
@@ -90,11 +91,14 @@ impl World {
                 *known = asked;
             }
         }
-        if matches!(reply.kind, ReplyKind::Promised { .. }) {
+        if matches!(reply.kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. }) {
             tap.promised.insert(asked.replica, asked);
         }
         match reply.kind {
-            ReplyKind::Found { .. } | ReplyKind::Promised { .. } | ReplyKind::Accepted => {
+            ReplyKind::Found { .. }
+            | ReplyKind::Promised { .. }
+            | ReplyKind::PromisedBrief { .. }
+            | ReplyKind::Accepted => {
                 members_that_are_behind_do_not_vote(self, &asked);
             }
             ReplyKind::Refused { .. }

@@ -82,6 +82,7 @@ impl Connection {
                 protocol: PROTOCOL,
                 token: crate::token_of(words[1]),
                 level: Level::Quorum,
+                writer: 0,
             };
             self.send(|node, slot, out| {
                 let done = node.core(self.core).run(header, &words, ReplyTo::Client(slot), out)?;

@@ -146,6 +146,7 @@ impl Node {
             durability: Durability::Commit,
             value_bytes_max: 1 << 20,
             longest_value: Arc::default(),
+            changed: Rc::default(),
         };
         let core = |id| {
             let stores = layout.shards_of(id).map(|index| self.open(index)).collect();

@@ -27,7 +27,7 @@ use crate::clock::Clock;
 use crate::commands::failure::Failure;
 use crate::commands::scope::{TransactionScope, run_request};
 use crate::commands::table::command_of;
-use crate::commands::{Command, Flag, Run, text};
+use crate::commands::{Command, Flag, text};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply, Value, parse_reply};
@@ -317,7 +317,7 @@ fn ask(
     }
     let command = command_of(name, || words.get(1).copied());
     let command: &'static Command = command
-        .filter(|command| matches!(command.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(..)))
+        .filter(|command| command.runs_in_transaction())
         .filter(|command| !matches!(command.name, "eval" | "eval_ro" | "gridkv|block"))
         .ok_or_else(|| Failure::text("ERR Unknown Redis command called from script"))?;
     if access == Access::Read && command.has(Flag::Write) {

@@ -1,0 +1,79 @@
+//! The difference between two versions of a hash, which travels in place of the new one.
+//!
+//! ```text
+//!  0                  8           10           18             26         34
+//!  | base's timestamp | its node  | XXH3 of    | key's expiry | set len  | set fields | removed fields |
+//!                                   the result
+//! ```
+//!
+//! Both groups of fields are encoded as hashes. The delta is the value of a mutation that has the key, version and
+//! expiry of the new record.
+
+use std::rc::Rc;
+
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Edit, Field, Fields, millis_of, time_of};
+use crate::model::{NodeId, Timestamp, Version};
+use crate::mutation::{self, Archive, Mutation, ValueType};
+
+/// Hashes up to this size always travel whole: the rest of a message costs as much.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+
+/// The value of a record, if it is a hash that is worth a delta.
+#[must_use]
+pub fn large_hash<'a>(record: &Mutation<'a>) -> Option<&'a [u8]> {
+    record.value.filter(|it| record.value_type == ValueType::Hash && it.len() > SMALL_BYTES_MAX)
+}
+
+/// The delta from one record to another; `None` unless both are large hashes and it saves half of the bytes.
+#[must_use]
+pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
+    let (old, value) = (Fields::of(large_hash(base)?), large_hash(new)?);
+    let (mut set, mut removed, mut old) = (Vec::new(), Vec::new(), old.stored().peekable());
+    let gone = |field| Edit::Set(Field { value: &[], expires_at: None, ..field });
+    for field in Fields::of(value).stored() {
+        if old.next_if_eq(&field).is_some() {
+            continue;
+        }
+        removed.extend(std::iter::from_fn(|| old.next_if(|it| it.name < field.name)).map(gone));
+        if old.next_if(|it| it.name == field.name) != Some(field) {
+            set.push(Edit::Set(field));
+        }
+    }
+    removed.extend(old.map(gone));
+    let mut delta = base.version.timestamp.0.to_le_bytes().to_vec();
+    delta.extend(base.version.node.0.to_le_bytes());
+    delta.extend(xxh3_64(value).to_le_bytes());
+    delta.extend(millis_of(Fields::of(value).key_expiry(None)).to_le_bytes());
+    let mut fields = Vec::new();
+    Fields::default().write(&set, None, None, &mut fields);
+    delta.extend((fields.len() as u64).to_le_bytes());
+    Fields::default().write(&removed, None, None, &mut fields);
+    delta.extend(fields);
+    let is_short = delta.len() <= value.len() / 2;
+    is_short.then(|| Rc::new(mutation::encode(&Mutation { value: Some(&delta), ..*new })))
+}
+
+/// The new value; `None` when `delta` is not one from this record.
+#[must_use]
+pub fn apply(base: &Mutation<'_>, delta: &[u8]) -> Option<Vec<u8>> {
+    let (timestamp, rest) = delta.split_first_chunk()?;
+    let (node, rest) = rest.split_first_chunk()?;
+    let (numbers, fields) = rest.split_at_checked(24)?;
+    let [sum, key_expiry, set_len] =
+        [0, 1, 2].map(|at| u64::from_le_bytes(numbers.as_chunks().0[at]));
+    let timestamp = Timestamp(u64::from_le_bytes(*timestamp));
+    if base.version != (Version { timestamp, node: NodeId(u16::from_le_bytes(*node)) }) {
+        return None;
+    }
+    let (set, removed) = fields.split_at_checked(set_len.try_into().ok()?)?;
+    let removed = Fields::of(removed).stored().map(|field| Edit::Remove(field.name));
+    let mut edits: SmallVec<[_; 8]> =
+        Fields::of(set).stored().map(Edit::Set).chain(removed).collect();
+    Edit::normalize(&mut edits);
+    let mut value = Vec::new();
+    Fields::of(large_hash(base)?).write(&edits, time_of(key_expiry), None, &mut value);
+    (xxh3_64(&value) == sum).then_some(value)
+}

@@ -1,0 +1,329 @@
+//! Changes of a hash: any number into a new value, or one where the value lies.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use super::{Field, Fields, HAS_EXPIRIES, IS_WIDE, NEVER, millis_of, width};
+use crate::time::WallTime;
+
+/// The change of one field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Edit<'a> {
+    /// Adds or replaces it.
+    Set(Field<'a>),
+    /// Removes the field of this name, if there is one.
+    Remove(&'a [u8]),
+    /// Gives the field of this name another expiry, if there is one.
+    Expire(&'a [u8], Option<WallTime>),
+}
+
+impl<'a> Edit<'a> {
+    /// The name of its field.
+    #[must_use]
+    pub const fn name(&self) -> &'a [u8] {
+        match self {
+            Self::Set(Field { name, .. }) | Self::Remove(name) | Self::Expire(name, _) => name,
+        }
+    }
+
+    /// Orders edits as [`Fields::write`] needs them. Of several for one field the last one stays.
+    pub fn normalize<A: smallvec::Array<Item = Self>>(edits: &mut SmallVec<A>) {
+        edits.reverse();
+        edits.sort_by_key(Self::name);
+        edits.dedup_by_key(|edit| edit.name());
+    }
+}
+
+/// A part of a new value.
+enum Piece<'a> {
+    /// Neighbours that stay: their indexes, and their entries.
+    Kept(Range<usize>, &'a [u8]),
+    New(Field<'a>),
+}
+
+/// The parts of a new value, and their sums.
+#[derive(Default)]
+struct Plan<'a> {
+    pieces: SmallVec<[Piece<'a>; 8]>,
+    count: usize,
+    entry_bytes: usize,
+    first_expiry: Option<u64>,
+    /// The end of the old entries that were taken: none is taken twice, whatever the index says.
+    taken_bytes: usize,
+}
+
+impl<'a> Plan<'a> {
+    fn keep(&mut self, old: &Fields<'a>, indexes: Range<usize>) {
+        if indexes.is_empty() {
+            return;
+        }
+        let span = old.span(indexes.clone());
+        let entries = old.entries.get(span.start.max(self.taken_bytes)..span.end);
+        let entries = entries.inspect(|_| self.taken_bytes = span.end).unwrap_or_default();
+        self.count += indexes.len();
+        self.entry_bytes += entries.len();
+        if old.has_expiries() {
+            self.note_expiry(indexes.clone().map(|index| old.millis(index)).min().unwrap_or(NEVER));
+        }
+        self.pieces.push(Piece::Kept(indexes, entries));
+    }
+
+    fn keep_live(&mut self, old: &Fields<'a>, mut indexes: Range<usize>, now: Option<WallTime>) {
+        if let Some(now) = now.filter(|now| old.has_expired(*now)) {
+            for index in indexes.clone().filter(|index| old.millis(*index) <= now.as_millis()) {
+                self.keep(old, indexes.start..index);
+                indexes.start = index + 1;
+            }
+        }
+        self.keep(old, indexes);
+    }
+
+    fn add(&mut self, field: Field<'a>) {
+        self.count += 1;
+        self.entry_bytes += entry_len(&field);
+        self.note_expiry(millis_of(field.expires_at));
+        self.pieces.push(Piece::New(field));
+    }
+
+    fn note_expiry(&mut self, millis: u64) {
+        if millis < self.first_expiry.unwrap_or(NEVER) {
+            self.first_expiry = Some(millis);
+        }
+    }
+
+    fn write_index(&self, old: &Fields<'_>, out: &mut Vec<u8>) {
+        let is_wide = needs_width(self.entry_bytes);
+        let times = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
+        out.push(if is_wide { IS_WIDE } else { 0 } | times);
+        push_number(out, self.count, is_wide);
+        let mut end = 0;
+        for piece in &self.pieces {
+            match piece {
+                Piece::New(field) => {
+                    end += entry_len(field);
+                    push_number(out, end, is_wide);
+                }
+                Piece::Kept(indexes, entries) => {
+                    let (at, shift) = (out.len(), end.wrapping_sub(old.start(indexes.start)));
+                    if is_wide == old.is_wide {
+                        let width = width(is_wide);
+                        out.extend(&old.ends[indexes.start * width..indexes.end * width]);
+                    } else {
+                        indexes.clone().for_each(|it| push_number(out, old.start(it + 1), is_wide));
+                    }
+                    add_to_all(&mut out[at..], shift, is_wide);
+                    end += entries.len();
+                }
+            }
+        }
+    }
+
+    fn write_times(&self, old: &Fields<'_>, key_expiry: Option<WallTime>, out: &mut Vec<u8>) {
+        let Some(first) = self.first_expiry else { return };
+        out.extend([millis_of(key_expiry), first].map(u64::to_le_bytes).as_flattened());
+        for piece in &self.pieces {
+            match piece {
+                Piece::New(field) => out.extend(millis_of(field.expires_at).to_le_bytes()),
+                Piece::Kept(indexes, _) => match old.times.get(super::LEADING_TIME_COUNT..) {
+                    Some(times) => out.extend(times[indexes.clone()].as_flattened()),
+                    None => out.resize(out.len() + 8 * indexes.len(), 0xff),
+                },
+            }
+        }
+    }
+}
+
+impl<'a> Fields<'a> {
+    /// Appends to `out` the value with these edits, which are in the order of their names, one for each. Old fields that
+    /// have expired by `now` are left out. Returns the number of fields.
+    ///
+    /// Neighbours that stay are copied at once, so the time is about that of copying the value.
+    pub fn write(
+        &self,
+        edits: &[Edit<'a>],
+        key_expiry: Option<WallTime>,
+        now: Option<WallTime>,
+        out: &mut Vec<u8>,
+    ) -> usize {
+        let (mut plan, mut next) = (Plan::default(), 0);
+        for edit in edits {
+            let found = self.search(edit.name());
+            let index = found.unwrap_or_else(|index| index).max(next);
+            plan.keep_live(self, next..index, now);
+            next = found.map_or(index, |found| index.max(found + 1));
+            match (*edit, found) {
+                (Edit::Set(field), _) => plan.add(field),
+                (Edit::Expire(_, expires_at), Ok(index)) => {
+                    plan.add(Field { expires_at, ..self.at(index) });
+                }
+                (Edit::Expire(..) | Edit::Remove(_), _) => {}
+            }
+        }
+        plan.keep_live(self, next..self.count, now);
+        out.reserve(plan.entry_bytes + 4 * plan.count + 32);
+        plan.write_index(self, out);
+        plan.write_times(self, key_expiry, out);
+        for piece in &plan.pieces {
+            match piece {
+                Piece::Kept(_, entries) => out.extend_from_slice(entries),
+                Piece::New(field) => entry_parts(field, |part| out.extend_from_slice(part)),
+            }
+        }
+        plan.count
+    }
+
+    /// Prepares one edit for the place where the value lies. `None` when it needs [`Fields::write`]: expiries are
+    /// involved, the index changes its width, or no field is left.
+    #[inline]
+    #[must_use]
+    pub fn splice<'e>(&self, edit: Edit<'e>) -> Option<Splice<'e>> {
+        let field = match edit {
+            Edit::Set(field @ Field { expires_at: None, .. }) => Some(field),
+            Edit::Remove(_) => None,
+            Edit::Set(_) | Edit::Expire(..) => return None,
+        };
+        if self.count == 0 || self.has_expiries() {
+            return None;
+        }
+        let found = self.search(edit.name());
+        let index = found.unwrap_or_else(|index| index);
+        let old = self.span(index..index + usize::from(found.is_ok()));
+        self.entries.get(old.clone())?;
+        let new_len = field.as_ref().map_or(0, entry_len);
+        let (is_wide, is_present) = (self.is_wide, found.is_ok());
+        let entry_bytes = self.entries.len();
+        let splice = Splice {
+            field,
+            is_wide,
+            count: self.count,
+            entry_bytes,
+            index,
+            is_present,
+            old,
+            new_len,
+        };
+        let is_same_width = needs_width(entry_bytes - splice.old.len() + new_len) == is_wide;
+        (is_same_width && splice.new_count() > 0).then_some(splice)
+    }
+}
+
+/// One edit of a value in its place: see [`Fields::splice`].
+#[derive(Clone, Debug)]
+pub struct Splice<'a> {
+    /// `None` removes.
+    field: Option<Field<'a>>,
+    is_wide: bool,
+    count: usize,
+    entry_bytes: usize,
+    index: usize,
+    is_present: bool,
+    /// The entry that is replaced, among the entries.
+    old: Range<usize>,
+    new_len: usize,
+}
+
+impl Splice<'_> {
+    /// True when the hash has the field before the edit.
+    #[must_use]
+    pub const fn is_present(&self) -> bool {
+        self.is_present
+    }
+
+    fn new_count(&self) -> usize {
+        self.count + usize::from(self.field.is_some()) - usize::from(self.is_present)
+    }
+
+    /// Where the end of an index stands in the value.
+    const fn end_at(&self, index: usize) -> usize {
+        1 + width(self.is_wide) * (1 + index)
+    }
+
+    /// The length of the value after the edit, in bytes.
+    #[must_use]
+    pub fn value_len(&self) -> usize {
+        self.end_at(self.new_count()) + self.entry_bytes - self.old.len() + self.new_len
+    }
+
+    /// Edits the value at the beginning of `bytes`. If a value replaces one of its length, nothing else moves.
+    ///
+    /// # Panics
+    ///
+    /// When `bytes` is shorter than the value before or after.
+    #[inline]
+    pub fn apply(&self, bytes: &mut [u8]) {
+        let (entries_at, is_wide) = (self.end_at(self.count), self.is_wide);
+        let later = self.index + usize::from(self.field.is_some());
+        // The later ends with the earlier entries, and the later entries.
+        let middle =
+            self.end_at(self.index + usize::from(self.is_present))..entries_at + self.old.start;
+        let tail = entries_at + self.old.end..entries_at + self.entry_bytes;
+        let mut entry_at = self.end_at(later) + middle.len();
+        let mut moves = [(middle, self.end_at(later)), (tail, entry_at + self.new_len)];
+        if !self.is_present {
+            moves.reverse();
+        }
+        for (from, to) in moves.into_iter().filter(|(from, to)| from.start != *to) {
+            bytes.copy_within(from, to);
+        }
+        let later_ends = self.end_at(later)..self.end_at(self.new_count());
+        add_to_all(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
+        set_number(&mut bytes[1..], self.new_count(), is_wide);
+        let Some(field) = &self.field else { return };
+        set_number(&mut bytes[self.end_at(self.index)..], self.old.start + self.new_len, is_wide);
+        entry_parts(field, |part| {
+            bytes[entry_at..][..part.len()].copy_from_slice(part);
+            entry_at += part.len();
+        });
+    }
+}
+
+const fn needs_width(entry_bytes: usize) -> bool {
+    entry_bytes > u16::MAX as usize
+}
+
+fn entry_len(field: &Field<'_>) -> usize {
+    field.name.len().max(1).ilog2() as usize / 7 + 1 + field.name.len() + field.value.len()
+}
+
+/// Visits the bytes of an entry, in order.
+#[inline]
+fn entry_parts(field: &Field<'_>, mut visit: impl FnMut(&[u8])) {
+    let mut len = field.name.len();
+    while len >= 0x80 {
+        visit(&[len.to_le_bytes()[0] | 0x80]);
+        len >>= 7;
+    }
+    visit(&len.to_le_bytes()[..1]);
+    visit(field.name);
+    visit(field.value);
+}
+
+fn push_number(out: &mut Vec<u8>, number: usize, is_wide: bool) {
+    out.extend_from_slice(&number.to_le_bytes()[..width(is_wide)]);
+}
+
+fn set_number(bytes: &mut [u8], number: usize, is_wide: bool) {
+    if is_wide {
+        bytes[..4].copy_from_slice(&number.to_le_bytes()[..4]);
+    } else {
+        bytes[..2].copy_from_slice(&number.to_le_bytes()[..2]);
+    }
+}
+
+/// Adds to each number of an index, modulo its width.
+#[expect(clippy::cast_possible_truncation, reason = "a negative shift has wrapped")]
+fn add_to_all(numbers: &mut [u8], shift: usize, is_wide: bool) {
+    if shift == 0 {
+        return;
+    }
+    if is_wide {
+        for number in numbers.as_chunks_mut().0 {
+            *number = u32::from_le_bytes(*number).wrapping_add(shift as u32).to_le_bytes();
+        }
+    } else {
+        for number in numbers.as_chunks_mut().0 {
+            *number = u16::from_le_bytes(*number).wrapping_add(shift as u16).to_le_bytes();
+        }
+    }
+}

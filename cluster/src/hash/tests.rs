@@ -1,0 +1,149 @@
+use std::collections::BTreeMap;
+
+use proptest::collection::{btree_map, vec};
+use proptest::option;
+use proptest::prelude::*;
+use smallvec::SmallVec;
+
+use super::*;
+use crate::model::{NodeId, Timestamp, Version};
+use crate::mutation::{self, Mutation, ValueType};
+
+type Held = (Vec<u8>, Option<WallTime>);
+type Model = BTreeMap<Vec<u8>, Held>;
+
+fn name() -> impl Strategy<Value = Vec<u8>> {
+    prop_oneof![8 => vec(0_u8..3, 0..3), 1 => (126_usize..130).prop_map(|len| vec![1; len])]
+}
+
+/// Some values make the index wide.
+fn held(expiring: f64) -> impl Strategy<Value = Held> {
+    let len = prop_oneof![6 => 0_usize..5, 2 => 3_000_usize..3_003, 1 => 32_700_usize..32_800];
+    let expiry = option::weighted(expiring, (1_u64..6).prop_map(WallTime::from_millis));
+    ((len, any::<u8>()).prop_map(|(len, byte)| vec![byte; len]), expiry)
+}
+
+fn model(expiring: f64) -> impl Strategy<Value = Model> {
+    btree_map(name(), held(expiring), 0..12)
+}
+
+fn edit<'a>(name: &'a [u8], held: Option<&'a Held>) -> Edit<'a> {
+    let set = |(value, at): &'a Held| Edit::Set(Field { name, value, expires_at: *at });
+    held.map_or(Edit::Remove(name), set)
+}
+
+fn encode(model: &Model, key_expiry: Option<WallTime>) -> Vec<u8> {
+    let edits: Vec<_> = model.iter().map(|(name, held)| edit(name, Some(held))).collect();
+    let mut value = Vec::new();
+    assert_eq!(Fields::default().write(&edits, key_expiry, None, &mut value), model.len());
+    value
+}
+
+fn change(model: &mut Model, name: &[u8], held: Option<&Held>) {
+    match held {
+        Some(held) => model.insert(name.to_vec(), held.clone()),
+        None => model.remove(name),
+    };
+}
+
+fn record(value: &[u8], timestamp: u64) -> Mutation<'_> {
+    let version = Version { timestamp: Timestamp(timestamp), node: NodeId(2) };
+    Mutation { value_type: ValueType::Hash, ..Mutation::new(b"k", Some(value), version) }
+}
+
+/// Disks and other nodes have these bytes.
+#[test]
+fn hash_is_encoded_as_ever() {
+    let mut model =
+        Model::from([(b"b".into(), (b"22".into(), None)), (b"a".into(), (b"1".into(), None))]);
+    assert_eq!(encode(&model, None), b"\0\x02\0\x03\0\x07\0\x01a1\x01b22");
+    model.insert(b"a".into(), (b"1".into(), Some(WallTime::from_millis(5))));
+    let times = [9, 5, 5, u64::MAX].map(u64::to_le_bytes).concat();
+    let expected = [&b"\x02\x02\0\x03\0\x07\0"[..], &times, b"\x01a1\x01b22"].concat();
+    assert_eq!(encode(&model, Some(WallTime::from_millis(9))), expected);
+}
+
+proptest! {
+    #[test]
+    fn fields_are_found_until_they_expire(model in model(0.6), other in name(), now in 0_u64..7) {
+        let (now, key_expiry) = (WallTime::from_millis(now), Some(WallTime::from_millis(4)));
+        let value = encode(&model, key_expiry);
+        let fields = Fields::of(&value);
+        let all = model.iter().map(|(name, (value, at))| Field { name, value, expires_at: *at });
+        let live: Vec<_> = all.clone().filter(|it| it.is_live(now)).collect();
+        prop_assert!(fields.live(now).eq(live.iter().copied()));
+        prop_assert_eq!(fields.live_count(now), live.len());
+        for name in model.keys().chain([&other]) {
+            prop_assert!(fields.get(name, now) == live.iter().copied().find(|it| it.name == name));
+        }
+        prop_assert_eq!(fields.next_expiry(now), live.iter().filter_map(|it| it.expires_at).min());
+        let of_record = fields.record_expiry(key_expiry);
+        prop_assert_eq!(fields.key_expiry(of_record), key_expiry);
+        let is_there = Some(now) < key_expiry && (model.is_empty() || !live.is_empty());
+        prop_assert_eq!(Some(now) < of_record, is_there);
+    }
+
+    #[test]
+    fn edits_give_the_bytes_of_their_result(
+        mut model in model(0.2), changes in vec((name(), option::of(held(0.2))), 0..6), now in 0_u64..7,
+    ) {
+        let (before, now) = (encode(&model, None), WallTime::from_millis(now));
+        model.retain(|_, (_, at)| at.is_none_or(|at| at > now));
+        changes.iter().for_each(|(name, held)| change(&mut model, name, held.as_ref()));
+        let mut edits: SmallVec<[_; 8]> = changes.iter().map(|(name, held)| edit(name, held.as_ref())).collect();
+        Edit::normalize(&mut edits);
+        let mut after = Vec::new();
+        prop_assert_eq!(Fields::of(&before).write(&edits, None, Some(now), &mut after), model.len());
+        prop_assert!(after == encode(&model, None));
+    }
+
+    #[test]
+    fn splice_gives_the_bytes_of_its_result(mut model in model(0.01), name in name(), held in option::of(held(0.01))) {
+        let mut bytes = encode(&model, None);
+        let Some(splice) = Fields::of(&bytes).splice(edit(&name, held.as_ref())) else { return Ok(()) };
+        prop_assert_eq!(splice.is_present(), model.contains_key(&name));
+        bytes.resize(bytes.len().max(splice.value_len()), 0);
+        splice.apply(&mut bytes);
+        change(&mut model, &name, held.as_ref());
+        prop_assert!(bytes[..splice.value_len()] == encode(&model, None));
+    }
+
+    #[test]
+    fn delta_rebuilds_the_value_from_its_base(
+        mut model in model(0.2), changes in vec((name(), option::of(held(0.2))), 0..4),
+    ) {
+        model.insert(b"ballast".into(), (vec![0; 250_000], None));
+        let before = encode(&model, None);
+        changes.iter().for_each(|(name, held)| change(&mut model, name, held.as_ref()));
+        let after = encode(&model, Some(WallTime::from_millis(7)));
+        let archive = delta::between(&record(&before, 1), &record(&after, 2)).unwrap();
+        let bytes = mutation::access(&archive).unwrap().value.unwrap();
+        let changed = changes.iter().map(|(name, held)| name.len() + held.as_ref().map_or(0, |it| it.0.len()));
+        prop_assert!(bytes.len() <= changed.sum::<usize>() + 128);
+        prop_assert!(delta::apply(&record(&before, 1), bytes) == Some(after));
+        prop_assert!(delta::apply(&record(&before, 3), bytes).is_none());
+        model.insert(b"ballast".into(), (vec![1; 250_000], None));
+        prop_assert!(delta::apply(&record(&encode(&model, None), 1), bytes).is_none());
+    }
+
+    #[test]
+    fn damaged_hash_costs_no_more_than_its_bytes(
+        model in model(0.1), damage in vec((0_usize..60, any::<u8>()), 1..5), name in name(), held in option::of(held(0.1)),
+    ) {
+        let (mut bytes, now) = (encode(&model, None), WallTime::from_millis(3));
+        for (at, byte) in damage {
+            let at = at % bytes.len();
+            bytes[at] = byte;
+        }
+        let (fields, edit) = (Fields::of(&bytes), edit(&name, held.as_ref()));
+        prop_assert!(fields.live(now).map(|it| it.name.len() + it.value.len()).sum::<usize>() <= bytes.len());
+        let _ = (fields.get(&name, now), fields.next_expiry(now), fields.record_expiry(None));
+        let mut after = Vec::new();
+        fields.write(&[edit], None, Some(now), &mut after);
+        prop_assert!(after.len() <= 7 * bytes.len() + 34_000);
+        if let Some(splice) = fields.splice(edit) {
+            bytes.resize(bytes.len().max(splice.value_len()), 0);
+            splice.apply(&mut bytes);
+        }
+    }
+}

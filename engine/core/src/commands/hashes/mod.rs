@@ -1,0 +1,355 @@
+//! Commands on the fields of a hash, with the replies of Valkey 9.1. Fields are listed in the order of their names.
+
+pub(super) mod expiry;
+
+use std::collections::BTreeSet;
+
+use gridkv_cluster::WallTime;
+use gridkv_cluster::hash::{Edit, Field, Fields};
+use smallvec::smallvec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::failure::Failure;
+use super::strings::{add_floats, len_integer, parse_float};
+use super::{KeyCall, integer, is_word};
+use crate::error::Error;
+use crate::glob;
+use crate::resp::{Protocol, Reply};
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// What one field of a reply counts as work, besides its bytes.
+const FIELD_WORK: usize = 32;
+
+/// HSCAN returns a hash in parts of at least this many fields, and in at most so many parts.
+const SCAN_FIELD_COUNT_MIN: usize = 512;
+const SCAN_PART_COUNT_MAX: usize = 32;
+/// Steps that its pattern may take: some milliseconds, and this many for each byte of a name.
+const MATCH_STEPS_MAX: u64 = 5_000_000;
+const MATCH_STEPS_BYTE: u64 = 8;
+
+/// Runs `reply` on the fields of the call's key, and counts the work.
+#[inline]
+fn show(
+    call: &mut KeyCall<'_, '_>,
+    reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime) -> Result,
+) -> Result {
+    let (now, before) = (call.shard.now(), call.reply.buffer().len());
+    let result = reply(&mut call.reply, call.shard.read_hash(call.key)?, now);
+    call.shard.effort().add(4 * (call.reply.buffer().len() - before));
+    result
+}
+
+/// Bounds a reply that can repeat fields.
+struct Room(usize);
+
+impl Room {
+    fn of(call: &KeyCall<'_, '_>) -> Self {
+        Self(call.shard.value_bytes_max().saturating_mul(2).max(1 << 20))
+    }
+
+    /// For fields that a request names: a session expects no reply to be much longer than the longest value.
+    const fn for_names(fields: &Fields<'_>, name_count: usize) -> Self {
+        Self(2 * fields.stored_bytes() + FIELD_WORK * name_count + (64 << 10))
+    }
+
+    fn take(&mut self, bytes: usize) -> Result {
+        let left = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
+        self.0 = left.ok_or_else(|| {
+            Failure::text("ERR the reply would be too long for the fields that it repeats")
+        })?;
+        Ok(())
+    }
+
+    fn value(&mut self, reply: &mut Reply<'_>, field: Option<Field<'_>>) -> Result {
+        let Some(field) = field else {
+            reply.null();
+            return Ok(());
+        };
+        self.take(field.value.len()).map(|()| reply.bulk(field.value))
+    }
+}
+
+fn set_pairs(call: &mut KeyCall<'_, '_>, name: &str) -> Result<usize> {
+    let (pairs, []) = call.arguments[2..].as_chunks() else {
+        return Err(Failure::Arity(name.to_owned()));
+    };
+    let set = |&[name, value]: &[_; 2]| Edit::Set(Field { name, value, expires_at: None });
+    Ok(call.shard.edit_hash(call.key, &mut pairs.iter().map(set).collect())?)
+}
+
+/// `HSET key field value [field value ...]`
+pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
+    set_pairs(call, "hset").map(|new_count| call.reply.integer(len_integer(new_count)))
+}
+
+/// `HMSET key field value [field value ...]`
+pub(super) fn set_many(call: &mut KeyCall<'_, '_>) -> Result {
+    set_pairs(call, "hmset").map(|_| call.reply.ok())
+}
+
+/// `HSETNX key field value`
+pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
+    let now = call.shard.now();
+    if call.shard.read_hash(call.key)?.get(call.arguments[2], now).is_some() {
+        call.reply.integer(0);
+        return Ok(());
+    }
+    set(call)
+}
+
+/// `HDEL key field [field ...]`
+pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
+    let mut edits = call.arguments[2..].iter().map(|name| Edit::Remove(name)).collect();
+    let count = call.shard.edit_hash(call.key, &mut edits)?;
+    call.reply.integer(len_integer(count));
+    Ok(())
+}
+
+/// `HGET key field`
+pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
+    let now = call.shard.now();
+    match call.shard.read_hash(call.key)?.get(call.arguments[2], now) {
+        Some(field) => call.reply.bulk(field.value),
+        None => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// `HMGET key field [field ...]`
+pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
+    let names = &call.arguments[2..];
+    show(call, |reply, fields, now| {
+        let mut room = Room::for_names(&fields, names.len());
+        reply.array(names.len());
+        names.iter().try_for_each(|name| room.value(reply, fields.get(name, now)))
+    })
+}
+
+fn reply_number(
+    call: &mut KeyCall<'_, '_>,
+    number: impl FnOnce(Fields<'_>, WallTime) -> usize,
+) -> Result {
+    let now = call.shard.now();
+    call.reply.integer(len_integer(number(call.shard.read_hash(call.key)?, now)));
+    Ok(())
+}
+
+/// `HEXISTS key field`
+pub(super) fn exists(call: &mut KeyCall<'_, '_>) -> Result {
+    let name = call.arguments[2];
+    reply_number(call, |fields, now| fields.get(name, now).is_some().into())
+}
+
+/// `HLEN key`
+pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
+    reply_number(call, |fields, now| fields.live_count(now))
+}
+
+/// `HSTRLEN key field`
+pub(super) fn value_len(call: &mut KeyCall<'_, '_>) -> Result {
+    let name = call.arguments[2];
+    reply_number(call, |fields, now| fields.get(name, now).map_or(0, |field| field.value.len()))
+}
+
+/// `HGETALL key`
+pub(super) fn all(call: &mut KeyCall<'_, '_>) -> Result {
+    show(call, |reply, fields, now| {
+        reply.map(fields.live_count(now));
+        for field in fields.live(now) {
+            reply.bulk(field.name);
+            reply.bulk(field.value);
+        }
+        Ok(())
+    })
+}
+
+fn list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
+    show(call, |reply, fields, now| {
+        reply.array(fields.live_count(now));
+        fields.live(now).for_each(|field| reply.bulk(part(field)));
+        Ok(())
+    })
+}
+
+/// `HKEYS key`
+pub(super) fn names(call: &mut KeyCall<'_, '_>) -> Result {
+    list(call, |field| field.name)
+}
+
+/// `HVALS key`
+pub(super) fn values(call: &mut KeyCall<'_, '_>) -> Result {
+    list(call, |field| field.value)
+}
+
+/// `HINCRBY key field increment`
+pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
+    match call.shard.add_to_field(call.key, call.arguments[2], integer(call.arguments[3])?) {
+        Err(Error::NotAnInteger) => return Err(Failure::text("ERR hash value is not an integer")),
+        sum => call.reply.integer(sum?),
+    }
+    Ok(())
+}
+
+/// `HINCRBYFLOAT key field increment`
+pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
+    let (name, delta, now) = (call.arguments[2], call.arguments[3], call.shard.now());
+    if parse_float(delta).is_none() {
+        let is_infinite = super::text(delta).parse().is_ok_and(f64::is_infinite);
+        return Err(if is_infinite {
+            Failure::text("ERR value is NaN or Infinity")
+        } else {
+            Failure::NotAFloat
+        });
+    }
+    let field = call.shard.read_hash(call.key)?.get(name, now);
+    let current = field.map_or(&b"0"[..], |field| field.value);
+    parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
+    let (sum, expires_at) = (add_floats(current, delta)?, field.and_then(|field| field.expires_at));
+    call.shard.edit_hash(
+        call.key,
+        &mut smallvec![Edit::Set(Field { name, value: sum.as_bytes(), expires_at })],
+    )?;
+    call.reply.bulk(sum.as_bytes());
+    Ok(())
+}
+
+/// The count of HRANDFIELD, and whether it wants values.
+fn parse_random(words: &[&[u8]]) -> Result<Option<(i64, bool)>> {
+    let Some((count, rest)) = words.split_first() else { return Ok(None) };
+    let count = integer(count)?;
+    let has_values = match rest {
+        _ if count == i64::MIN => return Err(Failure::text("ERR value is out of range")),
+        [] => false,
+        [word] if is_word(word, "WITHVALUES") => true,
+        _ => return Err(Failure::Syntax),
+    };
+    if has_values && count.abs() > i64::MAX / 2 {
+        return Err(Failure::text("ERR value is out of range"));
+    }
+    Ok(Some((count, has_values)))
+}
+
+/// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
+pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
+    let (options, mut room, mut rng) =
+        (parse_random(&call.arguments[2..])?, Room::of(call), call.shard.fork_rng());
+    show(call, |reply, fields, now| {
+        let len = fields.live_count(now);
+        let live: Option<Vec<_>> =
+            (len < fields.stored_count()).then(|| fields.live(now).collect());
+        let at = |index| live.as_ref().map_or_else(|| fields.at(index), |live| live[index]);
+        let Some((count, has_values)) = options else {
+            if len == 0 {
+                reply.null();
+            } else {
+                reply.bulk(at(rng.usize(..len)).name);
+            }
+            return Ok(());
+        };
+        let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+        let indexes: Vec<usize> = if count < 0 && len > 0 {
+            Room(room.0).take(wanted.saturating_mul(FIELD_WORK))?;
+            std::iter::repeat_with(|| rng.usize(..len)).take(wanted).collect()
+        } else if wanted >= len {
+            (0..len).collect()
+        } else {
+            // Floyd's sample (Bentley, "A sample of brilliance", 1987).
+            let mut chosen = BTreeSet::new();
+            (len - wanted..len)
+                .for_each(|last| _ = chosen.insert(rng.usize(..=last)) || chosen.insert(last));
+            chosen.into_iter().collect()
+        };
+        let are_pairs = has_values && reply.protocol() == Protocol::Resp3;
+        reply.array(indexes.len() * if has_values && !are_pairs { 2 } else { 1 });
+        for field in indexes.into_iter().map(at) {
+            if count < 0 {
+                room.take(field.name.len() + if has_values { field.value.len() } else { 0 })?;
+            }
+            if are_pairs {
+                reply.array(2);
+            }
+            reply.bulk(field.name);
+            if has_values {
+                reply.bulk(field.value);
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The options of HSCAN.
+struct Scan<'a> {
+    pattern: Option<&'a [u8]>,
+    count: usize,
+    has_values: bool,
+}
+
+fn parse_scan<'a>(words: &[&'a [u8]]) -> Result<Scan<'a>> {
+    let (mut scan, mut rest) =
+        (Scan { pattern: None, count: 0, has_values: true }, words.iter().copied());
+    while let Some(word) = rest.next() {
+        if is_word(word, "NOVALUES") {
+            scan.has_values = false;
+        } else if is_word(word, "MATCH") {
+            scan.pattern = Some(rest.next().ok_or(Failure::Syntax)?);
+        } else if is_word(word, "COUNT") {
+            let count = usize::try_from(integer(rest.next().ok_or(Failure::Syntax)?)?).ok();
+            scan.count = count.filter(|count| *count > 0).ok_or(Failure::Syntax)?;
+        } else {
+            return Err(Failure::Syntax);
+        }
+    }
+    Ok(scan)
+}
+
+/// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
+///
+/// An index would shift with each field that comes or goes. So a cursor is a place among the 32-bit hashes of the names,
+/// and each call looks at all of them: a field that stays is returned exactly once.
+pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
+    const END: u64 = 1 << 32;
+    let cursor = super::text(call.arguments[2])
+        .parse::<u64>()
+        .map_err(|_| Failure::text("ERR invalid cursor"))?;
+    let (options, effort) = (&call.arguments[3..], call.shard.effort().clone());
+    show(call, |reply, fields, now| {
+        let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
+        let part_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
+        let end =
+            cursor.saturating_add(END.div_ceil(part_count.clamp(1, SCAN_PART_COUNT_MAX) as u64));
+        let is_whole = cursor == 0 && end >= END;
+        let (mut found, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
+        for field in fields
+            .live(now)
+            .filter(|it| is_whole || (cursor..end).contains(&(xxh3_64(it.name) >> 32)))
+        {
+            steps += MATCH_STEPS_BYTE * field.name.len() as u64;
+            match scan
+                .pattern
+                .map_or(Some(true), |it| glob::matches_within(it, field.name, &mut steps))
+            {
+                Some(matches) => found.extend(matches.then_some(field)),
+                None => {
+                    return Err(Failure::text(
+                        "ERR it takes too long to compare fields with this pattern",
+                    ));
+                }
+            }
+        }
+        effort.add(
+            FIELD_WORK * fields.stored_count()
+                + usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0),
+        );
+        reply.array(2);
+        reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
+        reply.array(found.len() * (1 + usize::from(scan.has_values)));
+        for field in found {
+            reply.bulk(field.name);
+            if scan.has_values {
+                reply.bulk(field.value);
+            }
+        }
+        Ok(())
+    })
+}

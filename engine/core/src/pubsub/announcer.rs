@@ -1,0 +1,185 @@
+//! Tells each peer which topics this node wants, over links that may lose what was sent.
+//!
+//! A peer gets a series of numbered updates, one at a time, each repeated until it is answered. A peer that has lost
+//! the series, by a restart or because it gave this node up, says so, and a new series tells it all topics. An update
+//! has the present state of its topics, so nothing queues up for a slow peer but their names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gridkv_cluster::wire::pubsub::{PeerMessage, Position, Topic, TopicKind};
+use gridkv_cluster::{Instant, NodeId};
+
+use super::directory::Directory;
+
+const REPEAT_AFTER: Duration = Duration::from_millis(200);
+/// While this node wants anything, each peer is asked this often whether it still knows.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// An update takes no further topic beyond this size.
+const UPDATE_BYTES_MAX: usize = 256 << 10;
+/// After this many bytes of news without an answer, a new series is cheaper to keep than their names.
+const NEWS_BYTES_MAX: usize = 8 << 20;
+
+/// Topics, each with whether it is wanted.
+type Update = Vec<(Topic, bool)>;
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// That of the latest update.
+    position: Position,
+    /// Topics whose state it may not know.
+    untold: BTreeSet<Topic>,
+    /// The topics of an update without an answer, and the version that it completes, if any.
+    unanswered: Option<(Update, Option<u64>)>,
+    /// The time to send, even without news.
+    due_at: Option<Instant>,
+    /// Whether any update of the series has had a topic.
+    has_topics: bool,
+    confirmed: u64,
+    /// Bytes of the topics that have changed since its last answer.
+    news_bytes: usize,
+    /// Set when the series has ended: the time for the next one.
+    restarts_at: Option<Instant>,
+    /// The last update could not be sent, so no subscriber waits for this peer.
+    is_cut: bool,
+}
+
+/// The announcer of a node, on one of its cores.
+#[derive(Debug)]
+pub struct Announcer {
+    peers: BTreeMap<NodeId, Peer>,
+    last_series: u64,
+    /// The version of the directory's interest that was taken.
+    version: u64,
+}
+
+impl Announcer {
+    /// `seed` must differ from run to run.
+    #[must_use]
+    pub const fn new(seed: u64) -> Self {
+        Self { peers: BTreeMap::new(), last_series: seed, version: 0 }
+    }
+
+    /// True when [`Announcer::turn`] has news to send.
+    #[inline]
+    pub fn has_news(&self, directory: &Directory) -> bool {
+        directory.interest_version() != self.version
+    }
+
+    /// Sends what is due to the peers that are alive. `send` returns false when a message cannot leave. Call it after
+    /// news and answers, and every tenth of a second. Returns true when the directory's confirmed version has risen.
+    pub fn turn(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        alive: &BTreeSet<NodeId>,
+        mut send: impl FnMut(NodeId, &PeerMessage) -> bool,
+    ) -> bool {
+        directory.keep_peers(alive);
+        self.peers.retain(|node, peer| {
+            alive.contains(node) && peer.restarts_at.is_none_or(|at| at > now)
+        });
+        if self.has_news(directory) {
+            let (topics, version) = directory.take_unannounced();
+            let bytes: usize = topics.iter().map(|it| it.name.len() + size_of::<Topic>()).sum();
+            for peer in self.peers.values_mut().filter(|it| it.restarts_at.is_none()) {
+                peer.untold.extend(topics.iter().cloned());
+                peer.news_bytes += bytes;
+                peer.restarts_at = (peer.news_bytes > NEWS_BYTES_MAX).then_some(now + REPEAT_AFTER);
+            }
+            self.version = version;
+        }
+        for node in alive {
+            let peer = self.peers.entry(*node).or_insert_with(|| {
+                self.last_series = self.last_series.wrapping_add(1);
+                Peer::new(self.last_series, now, directory)
+            });
+            if let Some(update) = peer.poll_update(now, directory, self.version) {
+                peer.is_cut = !send(*node, &update);
+            }
+        }
+        let awaited = self.peers.values().filter(|peer| !peer.is_cut);
+        directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
+    }
+
+    /// Takes the interest of a peer, and returns the answer.
+    pub fn on_interest(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        from: NodeId,
+        position: Position,
+        topics: Vec<(Topic, bool)>,
+    ) -> PeerMessage {
+        // A peer that begins anew may have lost this node's series, too.
+        if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.number == 1) {
+            peer.due_at = Some(now);
+        }
+        PeerMessage::Taken(position, directory.on_interest(from, position, topics))
+    }
+
+    /// Takes the answer of a peer.
+    pub fn on_taken(&mut self, now: Instant, from: NodeId, position: Position, is_taken: bool) {
+        let Some(peer) = self.peers.get_mut(&from).filter(|it| it.position == position) else {
+            return;
+        };
+        if !is_taken {
+            peer.restarts_at.get_or_insert(now + REPEAT_AFTER);
+            return;
+        }
+        peer.news_bytes = 0;
+        if let Some((_, Some(version))) = peer.unanswered.take() {
+            peer.confirmed = version;
+        }
+        peer.due_at = peer.has_topics.then_some(now + CHECK_EVERY);
+    }
+}
+
+impl Peer {
+    fn new(series: u64, now: Instant, directory: &Directory) -> Self {
+        let mut untold = BTreeSet::new();
+        for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
+            directory.visit(kind, |name| _ = untold.insert(Topic { kind, name: name.to_vec() }));
+        }
+        Self {
+            position: Position { series, number: 0 },
+            untold,
+            due_at: Some(now),
+            ..Self::default()
+        }
+    }
+
+    fn poll_update(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        version: u64,
+    ) -> Option<PeerMessage> {
+        if self.restarts_at.is_some() {
+            return None;
+        }
+        let is_due = self.due_at.is_some_and(|at| at <= now);
+        if self.unanswered.is_none() && (!self.untold.is_empty() || self.position.number == 0) {
+            let (mut topics, mut bytes) = (Vec::new(), 0);
+            while bytes < UPDATE_BYTES_MAX
+                && let Some(topic) = self.untold.pop_first()
+            {
+                bytes += topic.name.len() + size_of::<Topic>();
+                let is_wanted = directory.count(topic.kind, &topic.name) > 0;
+                topics.push((topic, is_wanted));
+            }
+            self.has_topics |= !topics.is_empty();
+            self.position.number += 1;
+            self.unanswered = Some((topics, self.untold.is_empty().then_some(version)));
+        } else if !is_due {
+            return None;
+        }
+        self.due_at = Some(now + REPEAT_AFTER);
+        let (topics, _) = self.unanswered.get_or_insert_with(|| {
+            // The first of a series could not be repeated without its topics: a peer that has lost it would take it.
+            self.position.number += 1;
+            (Vec::new(), None)
+        });
+        Some(PeerMessage::Interest(self.position, topics.clone()))
+    }
+}

@@ -1,0 +1,321 @@
+//! Who wants which topic: the cores of this node, listeners of the embedded API, and other nodes.
+//!
+//! # Why it is shared
+//!
+//! A message that is published after a subscription was confirmed must find it, on any core. Mail to all cores would
+//! need a round of answers for each subscription. So there is one table, with a version: a core keeps what it has looked
+//! up until the version changes, and takes the lock only then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use gridkv_cluster::NodeId;
+use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
+use smallvec::SmallVec;
+
+use crate::glob;
+
+/// Steps for comparing one channel with all patterns: about a millisecond. The remaining patterns count as matching
+/// for the way of a message, and the cores of their subscribers decide.
+const MATCH_STEPS_MAX: u64 = 1_000_000;
+
+/// Gets messages outside of the cores. It is called on the publisher's thread, and must not block.
+pub trait Listener: Debug + Send + Sync {
+    /// Takes a message. A listener of a pattern has to compare the channel with it.
+    fn on_message(&self, channel: &[u8], payload: &[u8]);
+}
+
+/// A subscriber on this node.
+#[derive(Clone, Debug)]
+pub enum Subscriber {
+    /// A client of the core with this number.
+    Client(usize),
+    /// A caller of the embedded API.
+    Listener(Arc<dyn Listener>),
+}
+
+/// Those who want a topic, or a message.
+#[derive(Clone, Debug, Default)]
+pub struct Audience {
+    /// The subscriptions on this node.
+    pub count: usize,
+    /// Cores, each with the number of its subscriptions.
+    pub cores: SmallVec<[(usize, usize); 2]>,
+    /// Subscriptions of the embedded API.
+    pub listeners: Vec<Arc<dyn Listener>>,
+    /// Other nodes.
+    pub nodes: SmallVec<[NodeId; 2]>,
+}
+
+impl Audience {
+    fn add_clients(&mut self, core: usize, count: usize) {
+        match self.cores.iter_mut().find(|(its, _)| *its == core) {
+            Some((_, known)) => *known += count,
+            None => self.cores.push((core, count)),
+        }
+    }
+
+    fn add_node(&mut self, node: NodeId) {
+        if !self.nodes.contains(&node) {
+            self.nodes.push(node);
+        }
+    }
+
+    fn add_all(&mut self, other: &Self) {
+        other.cores.iter().for_each(|(core, count)| self.add_clients(*core, *count));
+        other.nodes.iter().for_each(|node| self.add_node(*node));
+        self.listeners.extend_from_slice(&other.listeners);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// By their kinds.
+    topics: [BTreeMap<Vec<u8>, Audience>; 4],
+    /// The last interest of each node, and all topics that it wants.
+    peers: BTreeMap<NodeId, (Position, BTreeSet<Topic>)>,
+    /// A number for the time since which each node wants changed keys, and the last such number.
+    beginnings: BTreeMap<NodeId, u64>,
+    last_beginning: u64,
+    /// In a cluster: the topics that this node has begun or ceased to want since they were last taken.
+    unannounced: Option<BTreeSet<Topic>>,
+}
+
+impl Table {
+    /// Returns true when this node has begun or ceased to want the topic.
+    fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
+        let topics = &mut self.topics[topic.kind as usize];
+        let audience = topics.entry(topic.name.clone()).or_default();
+        let was_wanted = audience.count > 0;
+        change(audience);
+        let is_wanted = audience.count > 0;
+        if !is_wanted && audience.nodes.is_empty() {
+            topics.remove(&topic.name);
+        }
+        was_wanted != is_wanted
+    }
+
+    fn set_peer(&mut self, node: NodeId, topic: &Topic, is_wanted: bool) {
+        if topic.kind == TopicKind::Changes {
+            self.last_beginning += 1;
+            _ = if is_wanted {
+                self.beginnings.insert(node, self.last_beginning)
+            } else {
+                self.beginnings.remove(&node)
+            };
+        }
+        self.change(topic, |audience| match is_wanted {
+            true => audience.add_node(node),
+            false => audience.nodes.retain(|it| *it != node),
+        });
+    }
+
+    fn forget_peer(&mut self, node: NodeId) {
+        let (_, topics) = self.peers.remove(&node).unwrap_or_default();
+        topics.iter().for_each(|topic| self.set_peer(node, topic, false));
+    }
+}
+
+/// The subscriptions that a node knows, for all of its threads.
+#[derive(Debug, Default)]
+pub struct Directory {
+    table: RwLock<Table>,
+    version: AtomicU64,
+    /// Counts the changes of what this node wants; and up to which of them all peers know them.
+    interest_version: AtomicU64,
+    confirmed_version: AtomicU64,
+    /// Whether clients of this node have near caches, and whether those of any node have.
+    is_tracked_here: AtomicBool,
+    is_tracked: AtomicBool,
+}
+
+impl Directory {
+    /// A directory whose changes an [`Announcer`](super::announcer::Announcer) takes.
+    #[must_use]
+    pub fn of_cluster() -> Self {
+        let table = Table { unannounced: Some(BTreeSet::new()), ..Table::default() };
+        Self { table: RwLock::new(table), ..Self::default() }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Table> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut table);
+        let tracking = table.topics[TopicKind::Changes as usize].get(&[][..]);
+        self.is_tracked.store(tracking.is_some(), Ordering::SeqCst);
+        self.is_tracked_here.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
+        self.version.fetch_add(1, Ordering::SeqCst);
+        result
+    }
+
+    fn change_own(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
+        self.write(|table| {
+            if table.change(topic, change)
+                && let Some(unannounced) = &mut table.unannounced
+            {
+                unannounced.insert(topic.clone());
+                self.interest_version.fetch_add(1, Ordering::SeqCst);
+            }
+        });
+    }
+
+    /// Adds a subscription of this node.
+    pub fn add(&self, topic: &Topic, subscriber: Subscriber) {
+        self.change_own(topic, |audience| {
+            audience.count += 1;
+            match subscriber {
+                Subscriber::Client(core) => audience.add_clients(core, 1),
+                Subscriber::Listener(listener) => audience.listeners.push(listener),
+            }
+        });
+    }
+
+    /// Removes a subscription that was added.
+    pub fn remove(&self, topic: &Topic, subscriber: &Subscriber) {
+        self.change_own(topic, |audience| {
+            audience.count -= 1;
+            match subscriber {
+                Subscriber::Client(core) => audience.cores.retain_mut(|(its, count)| {
+                    *count -= usize::from(its == core);
+                    *count > 0
+                }),
+                Subscriber::Listener(listener) => {
+                    audience.listeners.retain(|it| !Arc::ptr_eq(it, listener));
+                }
+            }
+        });
+    }
+
+    /// Changes with each change of the table.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// True when a client of any node has a near cache.
+    #[inline]
+    pub fn is_tracked(&self) -> bool {
+        self.is_tracked.load(Ordering::Acquire)
+    }
+
+    /// True when a client of this node has a near cache.
+    #[inline]
+    pub fn is_tracked_here(&self) -> bool {
+        self.is_tracked_here.load(Ordering::Acquire)
+    }
+
+    /// Those who get a message: the subscribers of its channel and, for [`TopicKind::Channel`], of matching patterns.
+    /// Also returns the steps that the patterns have taken.
+    pub fn audience(&self, kind: TopicKind, name: &[u8]) -> (Audience, u64) {
+        let table = self.read();
+        let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
+        let mut steps = MATCH_STEPS_MAX;
+        if kind == TopicKind::Channel {
+            for (pattern, its) in &table.topics[TopicKind::Pattern as usize] {
+                let found = glob::matches_within(pattern, name, &mut steps);
+                audience.count += if found == Some(true) { its.count } else { 0 };
+                if found != Some(false) {
+                    audience.add_all(its);
+                }
+            }
+        }
+        (audience, MATCH_STEPS_MAX - steps)
+    }
+
+    /// The number of subscriptions to exactly this topic on this node.
+    pub fn count(&self, kind: TopicKind, name: &[u8]) -> usize {
+        self.read().topics[kind as usize].get(name).map_or(0, |it| it.count)
+    }
+
+    /// The nodes that want changed keys, each with a number that changes when it begins anew.
+    pub(super) fn tracking_beginnings(&self) -> BTreeMap<NodeId, u64> {
+        self.read().beginnings.clone()
+    }
+
+    /// The number of names of a kind that have subscribers on this node.
+    pub fn topic_count(&self, kind: TopicKind) -> usize {
+        self.read().topics[kind as usize].values().filter(|it| it.count > 0).count()
+    }
+
+    /// Visits the names of a kind that have subscribers on this node, in order.
+    pub fn visit(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
+        let table = self.read();
+        table.topics[kind as usize]
+            .iter()
+            .filter(|(_, it)| it.count > 0)
+            .for_each(|(name, _)| visit(name));
+    }
+
+    /// Counts the changes of what this node wants; 0 outside of a cluster.
+    #[inline]
+    pub fn interest_version(&self) -> u64 {
+        self.interest_version.load(Ordering::Acquire)
+    }
+
+    /// The [`Directory::interest_version`] that all peers which can be reached know.
+    #[inline]
+    pub fn confirmed_version(&self) -> u64 {
+        self.confirmed_version.load(Ordering::Acquire)
+    }
+
+    /// Returns true when the version is new.
+    pub(super) fn confirm(&self, version: u64) -> bool {
+        self.confirmed_version.fetch_max(version, Ordering::SeqCst) < version
+    }
+
+    /// The topics whose state the peers have to be told, and the version that these bring them to.
+    pub(super) fn take_unannounced(&self) -> (BTreeSet<Topic>, u64) {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        (
+            table.unannounced.as_mut().map(std::mem::take).unwrap_or_default(),
+            self.interest_version(),
+        )
+    }
+
+    /// Applies the interest of a peer. Returns false when an earlier one is missing.
+    pub(super) fn on_interest(
+        &self,
+        node: NodeId,
+        position: Position,
+        topics: Vec<(Topic, bool)>,
+    ) -> bool {
+        let last = self
+            .read()
+            .peers
+            .get(&node)
+            .map(|(last, _)| *last)
+            .filter(|it| it.series == position.series);
+        if position.number <= last.map_or(0, |it| it.number) {
+            return true;
+        }
+        if position.number - 1 != last.map_or(0, |it| it.number) {
+            return false;
+        }
+        self.write(|table| {
+            if last.is_none() {
+                table.forget_peer(node);
+            }
+            let (_, mut known) = table.peers.remove(&node).unwrap_or_default();
+            for (topic, is_wanted) in topics {
+                table.set_peer(node, &topic, is_wanted);
+                _ = if is_wanted { known.insert(topic) } else { known.remove(&topic) };
+            }
+            table.peers.insert(node, (position, known));
+        });
+        true
+    }
+
+    /// Forgets what other nodes than these want.
+    pub(super) fn keep_peers(&self, peers: &BTreeSet<NodeId>) {
+        let gone: Vec<NodeId> =
+            self.read().peers.keys().filter(|it| !peers.contains(it)).copied().collect();
+        for node in gone {
+            self.write(|table| table.forget_peer(node));
+        }
+    }
+}

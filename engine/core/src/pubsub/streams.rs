@@ -1,0 +1,82 @@
+//! Watches whether the changed keys of all other nodes arrive. Where that is in doubt, near caches are emptied.
+//!
+//! Each core of each peer sends a numbered series of batches, an empty one at least every [`HEARTBEAT`]. A batch that
+//! does not follow its predecessor, and a core without a recent batch, are lapses. A batch counts by the time at which
+//! it was sent, so that a link which is slow is one, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gridkv_cluster::wire::pubsub::{ChangesHead, Position};
+use gridkv_cluster::{NodeId, WallTime};
+
+/// Longest time between two batches of a core.
+pub const HEARTBEAT: Duration = Duration::from_millis(200);
+/// Longest time for which the changes of a core may be unknown.
+pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
+/// Time between two lapses while a peer stays silent: values that were read meanwhile may come from it.
+const LAPSE_EVERY: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+struct Peer {
+    watched_since: WallTime,
+    core_count: u32,
+    /// The last batch of each core, and the time up to which its changes are known.
+    cores: BTreeMap<u32, (Position, WallTime)>,
+}
+
+impl Peer {
+    const fn new(now: WallTime) -> Self {
+        Self { watched_since: now, core_count: 1, cores: BTreeMap::new() }
+    }
+
+    fn is_silent(&self, now: WallTime) -> bool {
+        let unheard = (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
+        self.cores
+            .values()
+            .map(|(_, at)| *at)
+            .chain(unheard)
+            .any(|at| is_apart(at, now, SILENCE_MAX))
+    }
+}
+
+/// Also true after the clock was set back.
+fn is_apart(a: WallTime, b: WallTime, distance: Duration) -> bool {
+    a.saturating_since(b).max(b.saturating_since(a)) >= distance
+}
+
+/// The series that a node receives while it has near caches.
+#[derive(Debug, Default)]
+pub struct Streams {
+    peers: BTreeMap<NodeId, Peer>,
+    lapsed_at: Option<WallTime>,
+}
+
+impl Streams {
+    /// Notes a batch. Returns true when changes before it may have been missed.
+    pub fn on_batch(&mut self, now: WallTime, from: NodeId, head: ChangesHead) -> bool {
+        let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
+        if std::mem::replace(&mut peer.core_count, head.core_count) != head.core_count {
+            peer.cores.clear();
+        }
+        let known_until = WallTime::from_millis(head.wall_ms.min(now.as_millis()));
+        let before = peer.cores.insert(head.core, (head.position, known_until));
+        let next = before.map(|(it, _)| Position { number: it.number.wrapping_add(1), ..it });
+        next != Some(head.position)
+    }
+
+    /// Returns true when changes may have been missed. `alive` are the peers whose copies reads may use. Call it every
+    /// tenth of a second.
+    pub fn poll_lapse(&mut self, now: WallTime, alive: &BTreeSet<NodeId>) -> bool {
+        let has_lost_peer = self.peers.extract_if(.., |node, _| !alive.contains(node)).count() > 0;
+        for node in alive {
+            self.peers.entry(*node).or_insert_with(|| Peer::new(now));
+        }
+        let is_due = self.lapsed_at.is_none_or(|at| is_apart(at, now, LAPSE_EVERY));
+        let is_lapse = has_lost_peer || is_due && self.peers.values().any(|it| it.is_silent(now));
+        if is_lapse {
+            self.lapsed_at = Some(now);
+        }
+        is_lapse
+    }
+}

@@ -1,0 +1,210 @@
+//! The parts of pub/sub, with lost messages and chosen times.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::wire::pubsub::{ChangesHead, Position};
+use gridkv_cluster::{Instant, NodeId, Now, WallTime};
+
+use super::announcer::Announcer;
+use super::changed::ChangedKeys;
+use super::directory::{Directory, Subscriber};
+use super::router::{BYTES_MAX, Delivery, Router, WORK_MAX};
+use super::streams::{SILENCE_MAX, Streams};
+use super::tracking::{Mode, Options, Trackers};
+use super::{Entry, PeerMessage, Topic, TopicKind};
+use crate::account::Effort;
+
+fn channel(number: u8) -> Topic {
+    Topic { kind: TopicKind::Channel, name: vec![number] }
+}
+
+struct Node {
+    directory: Directory,
+    announcer: Announcer,
+    wanted: BTreeSet<u8>,
+}
+
+impl Node {
+    fn new(seed: u64) -> Self {
+        Self {
+            directory: Directory::of_cluster(),
+            announcer: Announcer::new(seed),
+            wanted: BTreeSet::new(),
+        }
+    }
+
+    fn toggle(&mut self, number: u8) {
+        if self.wanted.remove(&number) {
+            self.directory.remove(&channel(number), &Subscriber::Client(0));
+        } else {
+            self.wanted.insert(number);
+            self.directory.add(&channel(number), Subscriber::Client(0));
+        }
+    }
+
+    fn wanted_by_peer(&self) -> BTreeSet<u8> {
+        (0..8)
+            .filter(|it| !self.directory.audience(TopicKind::Channel, &[*it]).0.nodes.is_empty())
+            .collect()
+    }
+}
+
+/// Two nodes change their minds, restart, give each other up and lose messages; then all is quiet.
+#[test]
+fn interests_arrive_despite_losses_and_restarts() {
+    for seed in 0..200 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut nodes = [Node::new(rng.u64(..)), Node::new(rng.u64(..))];
+        let mut flying: Vec<(usize, PeerMessage)> = Vec::new();
+        for step in 0..400 {
+            let (now, is_rough) = (Instant::ZERO + Duration::from_millis(50 * step), step < 300);
+            let id_of = |at: usize| NodeId(if at == 0 { 1 } else { 2 });
+            for (to, message) in std::mem::take(&mut flying) {
+                let Node { directory, announcer, .. } = &mut nodes[to];
+                match message {
+                    _ if is_rough && rng.u8(..4) == 0 => {}
+                    PeerMessage::Interest(position, topics) => {
+                        flying.push((
+                            1 - to,
+                            announcer.on_interest(now, directory, id_of(1 - to), position, topics),
+                        ));
+                    }
+                    PeerMessage::Taken(position, is_taken) => {
+                        announcer.on_taken(now, id_of(1 - to), position, is_taken);
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+            for (at, node) in nodes.iter_mut().enumerate() {
+                let mut alive = BTreeSet::from([id_of(1 - at)]);
+                match rng.u8(..100) {
+                    _ if !is_rough => {}
+                    0 => *node = Node::new(rng.u64(..)),
+                    1 => alive.clear(),
+                    2..20 => node.toggle(rng.u8(..8)),
+                    _ => {}
+                }
+                node.announcer.turn(now, &node.directory, &alive, |_, message| {
+                    flying.push((1 - at, message.clone()));
+                    true
+                });
+            }
+        }
+        for (node, peer) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+            assert_eq!(peer.wanted_by_peer(), node.wanted, "seed {seed}");
+            assert_eq!(
+                node.directory.confirmed_version(),
+                node.directory.interest_version(),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn subscription_waits_only_for_reachable_peers() {
+    let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
+    node.toggle(0);
+    assert!(!node.announcer.turn(Instant::ZERO, &node.directory, &alive, |_, _| true));
+    let later = Instant::ZERO + Duration::from_secs(1);
+    assert!(node.announcer.turn(later, &node.directory, &alive, |_, _| false));
+}
+
+#[test]
+fn gaps_silence_and_delay_are_lapses() {
+    let (peer, start) = (NodeId(2), WallTime::from_millis(1_000_000));
+    let head = |core, number, at: WallTime| ChangesHead {
+        position: Position { series: 7, number },
+        core,
+        core_count: 2,
+        wall_ms: at.as_millis(),
+    };
+    let (mut streams, alive, late) =
+        (Streams::default(), BTreeSet::from([peer]), start + SILENCE_MAX);
+    assert!(streams.on_batch(start, peer, head(0, 1, start)), "what came before is unknown");
+    assert!(!streams.on_batch(start, peer, head(0, 2, start)));
+    assert!(streams.on_batch(start, peer, head(0, 4, start)), "one is missing");
+    assert!(!streams.poll_lapse(start, &alive));
+    assert!(!streams.on_batch(late, peer, head(0, 5, late)));
+    assert!(streams.poll_lapse(late, &alive), "the other core is silent");
+    let later = late + SILENCE_MAX;
+    streams.on_batch(later, peer, head(1, 1, later));
+    assert!(!streams.on_batch(later, peer, head(0, 6, late)));
+    assert!(streams.poll_lapse(later, &alive), "a batch has come late");
+    assert!(streams.poll_lapse(later, &BTreeSet::new()), "the peer is gone");
+    assert!(!streams.poll_lapse(later + SILENCE_MAX, &BTreeSet::new()));
+}
+
+#[test]
+fn trackers_are_told_once_for_each_read() {
+    let mut trackers = Trackers::new(1);
+    trackers.insert(1, Options::default(), ());
+    trackers.insert(2, Options { skips_own: true, ..Options::default() }, ());
+    trackers.insert(
+        3,
+        Options { mode: Mode::Broadcast, prefixes: [b"b".to_vec()].into(), ..Options::default() },
+        (),
+    );
+    [1, 2].into_iter().for_each(|client| trackers.on_read(client, b"a"));
+    let mut told = |key: &[u8], writer| {
+        let (mut entries, mut told) = (Vec::new(), Vec::new());
+        Entry::Changed { key, writer }.push(&mut entries);
+        trackers.invalidate(&entries, |client, _, _| told.push(client));
+        told
+    };
+    assert_eq!([told(b"a", 2), told(b"a", 0), told(b"a", 0)], [vec![1], vec![2], vec![]]);
+    assert_eq!([told(b"b1", 0), told(b"b1", 3), told(b"c", 0)], [vec![3], vec![3], vec![]]);
+}
+
+/// The router of the first of two cores; the second has a subscriber of this topic.
+fn router(topic: &Topic) -> Router {
+    let directory = Arc::new(Directory::default());
+    directory.add(topic, Subscriber::Client(1));
+    let changed = Rc::new(ChangedKeys::new(directory));
+    Router::new(
+        0,
+        &[Arc::default(), Arc::default()],
+        changed,
+        Effort::new(Rc::new(crate::clock::ManualClock::default())),
+        1,
+    )
+}
+
+fn posted(router: &mut Router) -> Vec<Delivery> {
+    let mut all = Vec::new();
+    router.post(|core, delivery| {
+        assert_eq!(core, 1);
+        all.push(delivery);
+        None
+    });
+    all
+}
+
+#[test]
+fn backlog_holds_up_publishers_and_then_drops() {
+    let (mut router, payload) = (router(&channel(0)), vec![0; WORK_MAX]);
+    assert_eq!((router.publish(TopicKind::Shard, &[0], &payload), router.is_full()), (0, false));
+    assert_eq!((router.publish(TopicKind::Channel, &[0], &payload), router.is_full()), (1, true));
+    let first = posted(&mut router);
+    assert!(!router.poll_room() && !first[0].has_lost_messages);
+    (0..BYTES_MAX / WORK_MAX).for_each(|_| _ = router.publish(TopicKind::Channel, &[0], &payload));
+    assert!(posted(&mut router)[0].has_lost_messages);
+    drop(first);
+    assert!(router.has_work(WallTime::EPOCH) && router.poll_room());
+}
+
+#[test]
+fn value_that_was_read_is_invalidated_at_expiry() {
+    let mut router = router(&Topic { kind: TopicKind::Changes, name: Vec::new() });
+    let at = WallTime::from_millis;
+    [20, 10, 30].into_iter().for_each(|millis| router.changed().expire_at(b"k", at(millis)));
+    assert!(!router.has_work(at(9)) && router.has_work(at(10)));
+    router.collect(Now { at: Instant::ZERO, wall: at(10) });
+    assert!(
+        Entry::all(&posted(&mut router)[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }])
+    );
+    assert!(!router.has_work(at(30)));
+}

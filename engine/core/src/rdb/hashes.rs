@@ -1,0 +1,116 @@
+//! Hashes in files and payloads of Redis and Valkey.
+//!
+//! | type | fields | expiries |
+//! |---|---|---|
+//! | 4 | a count, then names and values | none |
+//! | 13, 16 | in a ziplist, in a listpack | none |
+//! | 22 of Valkey | as 4 | 8 bytes behind each value; all ones for none |
+//! | 22, 24 of Redis | as 4 | a length before each name; 0 for none. 24 counts them from 1 before a time at its head |
+//! | 23, 25 | in a listpack; 25 has a time at its head | an element behind each value; 0 for none |
+
+use std::io::{self, BufRead};
+
+use gridkv_cluster::WallTime;
+use gridkv_cluster::hash::{Edit, Field, Fields};
+use smallvec::SmallVec;
+
+use super::packed::Packing;
+use super::{Counting, Dialect, Value, invalid};
+use crate::shard::parse_integer;
+
+/// The type of a hash that is skipped.
+pub(super) const TOO_LONG: &str = "hash that is too long";
+
+/// A name, a value, and an expiry in milliseconds.
+type OwnedField = (Vec<u8>, Vec<u8>, Option<u64>);
+
+impl<R: BufRead> Counting<R> {
+    /// Reads a hash of this type.
+    pub(super) fn hash(&mut self, kind: u8) -> io::Result<Value> {
+        let first_expiry = if kind >= 24 { Some(u64::from_le_bytes(self.array()?)) } else { None };
+        let fields = match kind {
+            13 => self.packed_fields(Packing::Ziplist, 2)?,
+            16 => self.packed_fields(Packing::Listpack, 2)?,
+            23 | 25 => self.packed_fields(Packing::Listpack, 3)?,
+            _ => self.listed_fields(kind, first_expiry)?,
+        };
+        let expiries = std::mem::take(&mut self.field_expiries);
+        let Some(mut fields) = fields else { return Ok(Value::Other(TOO_LONG)) };
+        for (field, time) in fields.iter_mut().zip(expiries.as_chunks().0) {
+            field.2 = known(*time);
+        }
+        let mut edits: SmallVec<[_; 4]> = SmallVec::with_capacity(fields.len());
+        for (name, value, at) in &fields {
+            let expires_at = at.map(|at| WallTime::from_millis(at.min(WallTime::MAX.as_millis())));
+            edits.push(Edit::Set(Field { name, value, expires_at }));
+        }
+        Edit::normalize(&mut edits);
+        if edits.len() != fields.len() {
+            return Err(invalid("a hash has a field twice"));
+        }
+        let mut value = Vec::new();
+        Fields::default().write(&edits, None, None, &mut value);
+        Ok(Value::Hash(value))
+    }
+
+    /// A field takes a hundred bytes while it is read, however short it is.
+    fn field_count_max(&self) -> u64 {
+        (self.string_bytes_max / 16).max(1_024)
+    }
+
+    /// `None` if they are too long or too many.
+    fn listed_fields(
+        &mut self,
+        kind: u8,
+        first_expiry: Option<u64>,
+    ) -> io::Result<Option<Vec<OwnedField>>> {
+        let (count, mut bytes) = (self.len()?, 0);
+        let mut fields = (count <= self.field_count_max()).then(Vec::new);
+        for _ in 0..count {
+            let before = if kind != 4 && self.dialect == Dialect::Redis { self.len()? } else { 0 };
+            let before = (before > 0)
+                .then(|| first_expiry.map_or(before, |first| first.saturating_add(before - 1)));
+            let (name, value) = if fields.is_some() {
+                (self.string()?, self.string()?)
+            } else {
+                self.skip_strings(2).map(|()| Default::default())?
+            };
+            let behind = if kind != 4 && self.dialect == Dialect::Valkey {
+                known(self.array()?)
+            } else {
+                None
+            };
+            // Compressed strings may be many times as long as their input.
+            bytes += (name.len() + value.len() + 3) as u64;
+            fields.take_if(|_| bytes > self.string_bytes_max);
+            if let Some(fields) = &mut fields {
+                fields.push((name, value, before.or(behind)));
+            }
+        }
+        Ok(fields)
+    }
+
+    fn packed_fields(
+        &mut self,
+        packing: Packing,
+        step: usize,
+    ) -> io::Result<Option<Vec<OwnedField>>> {
+        let count_max = usize::try_from(self.field_count_max()).unwrap_or(usize::MAX / step) * step;
+        let elements = packing.elements(&self.string()?, count_max + 1);
+        if elements.as_ref().is_some_and(|it| it.len() > count_max) {
+            return Ok(None);
+        }
+        let elements = elements.filter(|it| it.len() % step == 0);
+        let mut elements = elements.ok_or_else(|| invalid("a hash cannot be unpacked"))?;
+        let field = |words: &mut [Vec<u8>]| {
+            let at =
+                words.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);
+            (std::mem::take(&mut words[0]), std::mem::take(&mut words[1]), at)
+        };
+        Ok(Some(elements.chunks_exact_mut(step).map(field).collect()))
+    }
+}
+
+fn known(time: [u8; 8]) -> Option<u64> {
+    Some(u64::from_le_bytes(time)).filter(|at| *at != u64::MAX)
+}

@@ -1,0 +1,131 @@
+//! The elements of a listpack or a ziplist, in which Redis keeps small hashes; integers become their decimal digits.
+//!
+//! Written after the descriptions of both formats in Redis' `listpack.md` and `ziplist.c`. Their heads repeat lengths
+//! that the elements give anyway, and are skipped.
+
+const END: u8 = 0xff;
+
+/// A format, with the length of its head.
+#[derive(Clone, Copy)]
+pub(super) enum Packing {
+    Listpack = 6,
+    Ziplist = 10,
+}
+
+impl Packing {
+    /// The elements, up to `count_max`; `None` if the bytes are malformed.
+    pub(super) fn elements(self, bytes: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
+        let (mut rest, mut elements) = (bytes.get(self as usize..)?, Vec::new());
+        while rest != [END] && elements.len() < count_max {
+            elements.push(match self {
+                Self::Listpack => listpack_element(&mut rest)?,
+                Self::Ziplist => ziplist_element(&mut rest)?,
+            });
+        }
+        Some(elements)
+    }
+}
+
+fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+    rest.split_off(..len)
+}
+
+fn byte(rest: &mut &[u8]) -> Option<u8> {
+    rest.split_off_first().copied()
+}
+
+/// A signed little-endian integer of `len` bytes.
+fn integer(rest: &mut &[u8], len: usize) -> Option<Vec<u8>> {
+    let mut bytes = [0; 8];
+    bytes[8 - len..].copy_from_slice(take(rest, len)?);
+    Some(digits(i64::from_le_bytes(bytes) >> (8 * (8 - len))))
+}
+
+fn digits(number: impl itoa::Integer) -> Vec<u8> {
+    itoa::Buffer::new().format(number).into()
+}
+
+fn string(rest: &mut &[u8], len: impl FnOnce(&mut &[u8]) -> Option<u32>) -> Option<Vec<u8>> {
+    let len = len(rest)?;
+    Some(take(rest, len as usize)?.to_vec())
+}
+
+fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    let before = rest.len();
+    let element = match byte(rest)? {
+        first @ 0..0x80 => digits(first),
+        first @ 0x80..0xc0 => string(rest, |_| Some((first & 0x3f).into()))?,
+        first @ 0xc0..0xe0 => digits(i16::from_be_bytes([first, byte(rest)?]) << 3 >> 3),
+        first @ 0xe0..0xf0 => {
+            string(rest, |rest| Some(u16::from_be_bytes([first & 0xf, byte(rest)?]).into()))?
+        }
+        0xf0 => string(rest, |rest| Some(u32::from_le_bytes(take(rest, 4)?.try_into().ok()?)))?,
+        first @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(first - 0xf1)])?,
+        _ => return None,
+    };
+    // Its length follows in groups of 7 bits. Some writers put a group of zeros first where all bits are ones.
+    let group_count = (before - rest.len()).ilog2() as usize / 7 + 1;
+    take(rest, group_count + usize::from(*rest.first()? == 0))?;
+    Some(element)
+}
+
+fn ziplist_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    // The length of the element before.
+    if byte(rest)? == 0xfe {
+        take(rest, 4)?;
+    }
+    match byte(rest)? {
+        first @ 0..0x40 => string(rest, |_| Some(first.into())),
+        first @ 0x40..0x80 => {
+            string(rest, |rest| Some(u16::from_be_bytes([first & 0x3f, byte(rest)?]).into()))
+        }
+        0x80 => string(rest, |rest| Some(u32::from_be_bytes(take(rest, 4)?.try_into().ok()?))),
+        0xc0 => integer(rest, 2),
+        0xd0 => integer(rest, 4),
+        0xe0 => integer(rest, 8),
+        0xf0 => integer(rest, 3),
+        0xfe => integer(rest, 1),
+        first @ 0xf1..=0xfd => Some(digits(first - 0xf1)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn words(packing: Packing, elements: &[u8]) -> String {
+        let bytes = [&vec![0; packing as usize], elements, &[END]].concat();
+        String::from_utf8(packing.elements(&bytes, 99).unwrap().join(&b' ')).unwrap()
+    }
+
+    #[test]
+    fn integers_of_each_width_become_digits() {
+        let listpack = b"\x81a\x02\x7f\x01\xde\xd4\x02\xf1\x00\x80\x03\xf2\xff\xff\x7f\x04\xf3\xff\xff\xff\xff\x05\xe0\x01b\x03";
+        assert_eq!(words(Packing::Listpack, listpack), "a 127 -300 -32768 8388607 -1 b");
+        let ziplist =
+            b"\x00\x01a\x03\xfd\x02\xfe\x80\xfe\0\0\0\0\xc0\xd4\xfe\x08\xf0\0\0\x80\x05\x40\x01b";
+        assert_eq!(words(Packing::Ziplist, ziplist), "a 12 -128 -300 -8388608 b");
+    }
+
+    #[test]
+    fn length_of_all_ones_has_two_forms() {
+        for back in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
+            let listpack =
+                [&[0xf0][..], &16_378_u32.to_le_bytes(), &[b'x'; 16_378], back, b"\x05\x01"]
+                    .concat();
+            assert!(words(Packing::Listpack, &listpack).ends_with("x 5"));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn reader_ends_on_any_bytes(bytes: Vec<u8>) {
+            for packing in [Packing::Listpack, Packing::Ziplist] {
+                prop_assert!(packing.elements(&bytes, 99).is_none_or(|it| it.len() <= bytes.len()));
+            }
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Hashes on a shard. Their bytes are those of [`gridkv_cluster::hash`].
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use gridkv_cluster::hash::{Edit, Field, Fields, Splice};
+use gridkv_cluster::{ValueType, WallTime};
+use gridkv_storage::{Patch, Record};
+use smallvec::{SmallVec, smallvec};
+
+use super::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use crate::error::Error;
+
+/// Edits of one hash, in any order; of several for one field the last one counts.
+pub(crate) type Edits<'a> = SmallVec<[Edit<'a>; 4]>;
+
+/// The names and values of all fields of a hash.
+pub type FieldMap = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The hash under one key: see [`Shard::hash`].
+///
+/// All calls fail with [`Error::WrongType`] if the key has a string, and as [`Shard::get`] or [`Shard::set`]. A key
+/// without a value is a hash without fields.
+#[derive(Debug)]
+pub struct ShardHash<'a> {
+    shard: &'a mut Shard,
+    key: &'a [u8],
+}
+
+impl std::fmt::Debug for Shard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Shard").field("index", &self.index).finish_non_exhaustive()
+    }
+}
+
+impl<'a> ShardHash<'a> {
+    /// The value of a field, borrowed from the store.
+    pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>, Error> {
+        let (key, now) = (self.shard.own(self.key)?, self.shard.now);
+        Ok(self.shard.read_hash(key)?.get(field, now).map(|field| field.value))
+    }
+
+    /// The names and values of all fields, in the order of the names, borrowed from the store.
+    pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>, Error> {
+        let (key, now) = (self.shard.own(self.key)?, self.shard.now);
+        Ok(self.shard.read_hash(key)?.live(now).map(|field| (field.name, field.value)))
+    }
+
+    /// Sets a field, which does not expire. Returns true when it is new.
+    pub fn set(self, field: &[u8], value: &[u8]) -> Result<bool, Error> {
+        self.set_all([(field, value)]).map(|new_count| new_count > 0)
+    }
+
+    /// Sets several fields at once. Returns the number of new ones.
+    pub fn set_all<'f>(
+        self,
+        fields: impl IntoIterator<Item = (&'f [u8], &'f [u8])>,
+    ) -> Result<usize, Error> {
+        let key = self.shard.own(self.key)?;
+        let set = |(name, value)| Edit::Set(Field { name, value, expires_at: None });
+        self.shard.edit_hash(key, &mut fields.into_iter().map(set).collect())
+    }
+
+    /// Removes a field, and with the last one the key. Returns whether it was there.
+    pub fn delete(self, field: &[u8]) -> Result<bool, Error> {
+        let key = self.shard.own(self.key)?;
+        self.shard.edit_hash(key, &mut smallvec![Edit::Remove(field)]).map(|count| count > 0)
+    }
+
+    /// Adds `delta` to the decimal integer in a field, keeping its expiry; an absent one counts as 0. Returns the sum.
+    /// Also fails with [`Error::NotAnInteger`] and [`Error::Overflow`].
+    pub fn increment(self, field: &[u8], delta: i64) -> Result<i64, Error> {
+        let key = self.shard.own(self.key)?;
+        self.shard.add_to_field(key, field, delta)
+    }
+}
+
+fn fields_of(record: Option<Record<'_>>) -> Result<Fields<'_>, Error> {
+    match record {
+        None => Ok(Fields::default()),
+        Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Fields::of(value)),
+        Some(_) => Err(Error::WrongType),
+    }
+}
+
+impl Shard {
+    /// The hash under `key`, for one call.
+    #[inline]
+    pub const fn hash<'a>(&'a mut self, key: &'a [u8]) -> ShardHash<'a> {
+        ShardHash { shard: self, key }
+    }
+
+    /// The fields of a key; none without a value. Counts as a use of the key.
+    #[inline]
+    pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>, Error> {
+        self.check_takes_hashes()?;
+        fields_of(self.read_any(key)?)
+    }
+
+    /// Asked before a record is read, too: a change would else be handed to a node that does not know its command.
+    #[inline]
+    pub(super) const fn check_takes_hashes(&self) -> Result<(), Error> {
+        if self.takes_hashes { Ok(()) } else { Err(Error::NotUpgraded) }
+    }
+
+    pub(crate) const fn set_takes_hashes(&mut self, takes_hashes: bool) {
+        self.takes_hashes = takes_hashes;
+    }
+
+    /// Applies edits as one write, or writes nothing if they find nothing to remove. A hash without fields is deleted.
+    /// Returns by how many the live fields have become more or fewer.
+    pub(crate) fn edit_hash(
+        &mut self,
+        key: Key<'_>,
+        edits: &mut Edits<'_>,
+    ) -> Result<usize, Error> {
+        self.check_takes_hashes()?;
+        if let [edit] = edits[..]
+            && self.overlay.is_none()
+            && !self.has_log
+            && let Some(splice) = fields_of(self.look(key)?)?.splice(edit)
+        {
+            let is_set = matches!(edit, Edit::Set(_));
+            if !is_set && !splice.is_present() || self.splice(key, &splice) {
+                return Ok(usize::from(is_set != splice.is_present()));
+            }
+        }
+        let mut scratch = std::mem::take(&mut self.scratch);
+        scratch.clear();
+        let result = self.edit_copy(key, edits, &mut scratch);
+        self.keep_scratch(scratch);
+        result
+    }
+
+    /// Edits the value where it lies. Returns false if the store needs a new one.
+    fn splice(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
+        let value_len = splice.value_len();
+        if value_len > self.value_bytes_max {
+            return false;
+        }
+        if value_len > SMALL_VALUE_BYTES {
+            self.longest_value.fetch_max(value_len, Ordering::Relaxed);
+        }
+        let patch = Patch {
+            version: self.clock.tick(self.now),
+            value_len,
+            apply: &|bytes| splice.apply(bytes),
+        };
+        self.replicated.patch(key.token, key.bytes, patch, self.now)
+    }
+
+    fn edit_copy(
+        &mut self,
+        key: Key<'_>,
+        edits: &mut Edits<'_>,
+        scratch: &mut Vec<u8>,
+    ) -> Result<usize, Error> {
+        let now = self.now;
+        let record = self.look(key)?;
+        let (fields, expires_at) = (fields_of(record)?, record.and_then(|it| it.expires_at));
+        Edit::normalize(edits);
+        edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
+        if edits.is_empty() {
+            return Ok(0);
+        }
+        let (before, after) =
+            (fields.live_count(now), fields.write(edits, expires_at, Some(now), scratch));
+        if after == 0 {
+            self.remove(key)?;
+        } else {
+            self.write_as(key, ValueType::Hash, scratch, expires_at)?;
+        }
+        Ok(before.abs_diff(after))
+    }
+
+    pub(crate) fn add_to_field(
+        &mut self,
+        key: Key<'_>,
+        name: &[u8],
+        delta: i64,
+    ) -> Result<i64, Error> {
+        let now = self.now;
+        let field = self.read_hash(key)?.get(name, now);
+        let current =
+            field.map_or(Some(0), |it| parse_integer(it.value)).ok_or(Error::NotAnInteger)?;
+        let (sum, expires_at) = (
+            current.checked_add(delta).ok_or(Error::Overflow)?,
+            field.and_then(|it| it.expires_at),
+        );
+        let mut text = itoa::Buffer::new();
+        let value = text.format(sum).as_bytes();
+        self.edit_hash(key, &mut smallvec![Edit::Set(Field { name, value, expires_at })])?;
+        Ok(sum)
+    }
+
+    /// Writes the bytes of a hash, with the expiry of its key.
+    pub(super) fn write_hash(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        self.check_takes_hashes()?;
+        let fields = Fields::of(value);
+        let of_record = fields.record_expiry(expires_at);
+        // In a cluster the coordinator judges the expiry.
+        if of_record.is_some_and(|at| at <= self.now) && !self.is_dry_run() {
+            return self.remove(key);
+        }
+        if fields.key_expiry(expires_at) == expires_at {
+            return self.write_record(key, ValueType::Hash, value, of_record);
+        }
+        let mut new = Vec::new();
+        fields.write(&[], expires_at, None, &mut new);
+        self.write_record(key, ValueType::Hash, &new, of_record)
+    }
+}

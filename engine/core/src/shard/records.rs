@@ -1,0 +1,116 @@
+//! The records of keys as commands see them: of one type or of any, and with the expiry of the key itself.
+
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{ValueType, WallTime};
+use gridkv_storage::{Lookup, Record};
+
+use super::{Key, Shard};
+use crate::account::Effort;
+use crate::error::Error;
+use crate::pubsub::changed::ChangedKeys;
+
+/// The record, unless it is of another type.
+#[inline]
+pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
+    if record.is_none_or(|it| it.value_type == ValueType::String) {
+        Ok(record)
+    } else {
+        Err(Error::WrongType)
+    }
+}
+
+/// What a record passes on its way to a command.
+pub(super) struct Showing<'a> {
+    pub(super) effort: &'a Effort,
+    pub(super) changed: &'a ChangedKeys,
+    pub(super) now: WallTime,
+}
+
+impl Showing<'_> {
+    #[inline(always)]
+    pub(super) fn show<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
+        self.effort.add(record.value.len());
+        let is_hash = record.value_type == ValueType::Hash;
+        if (is_hash || record.expires_at.is_some()) && self.changed.directory().is_tracked() {
+            self.changed.on_kept(key, is_hash.then_some(record.value), record.expires_at, self.now);
+        }
+        // Without an expiry of its record, its key has none either.
+        if is_hash && record.expires_at.is_some() {
+            record.expires_at = Fields::of(record.value).key_expiry(record.expires_at);
+        }
+        record
+    }
+}
+
+#[doc(hidden)] // For drivers: no part of the embedded API.
+impl Shard {
+    /// The string of `key`; [`Error::WrongType`] for another value. Counts as a use of the key.
+    #[inline]
+    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        only_string(self.read_any(key)?)
+    }
+
+    /// The same for reads of many keys, to which another type is no value.
+    #[inline]
+    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
+    }
+
+    /// The record of `key`, of any type. Counts as a use of the key.
+    #[inline]
+    pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        self.find::<true>(key)
+    }
+
+    /// The record of `key`, of any type. Does not count as a use.
+    #[inline]
+    pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        self.find::<false>(key)
+    }
+
+    #[inline(always)]
+    fn find<const IS_USE: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+        if self.is_in_overlay(key.bytes) {
+            return self.read_overlay(key.bytes);
+        }
+        if self.has_log {
+            self.prepare(key)?;
+        }
+        let (store, now) = (self.replicated.store_mut(), self.now);
+        match if IS_USE {
+            store.get(key.token, key.bytes, now)
+        } else {
+            store.peek(key.token, key.bytes, now)
+        } {
+            Lookup::Found(record) => Ok(Some(
+                Showing { effort: &self.effort, changed: &self.changed, now }
+                    .show(key.bytes, record),
+            )),
+            Lookup::Absent => Ok(None),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
+        }
+    }
+
+    /// Writes a value of any type, with the expiry of its key. Returns whether it replaced one.
+    pub fn write_as(
+        &mut self,
+        key: Key<'_>,
+        value_type: ValueType,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool, Error> {
+        match value_type {
+            ValueType::Hash => self.write_hash(key, value, expires_at),
+            _ => self.write(key, value, expires_at),
+        }
+    }
+
+    /// Random numbers for one command.
+    pub(crate) fn fork_rng(&mut self) -> fastrand::Rng {
+        self.rng.fork()
+    }
+
+    pub(crate) fn changed(&self) -> &ChangedKeys {
+        &self.changed
+    }
+}

@@ -1,0 +1,108 @@
+//! Messages, changed keys and interests on the links between nodes: see [`gridkv_core::pubsub`].
+//!
+//! Each core sends to the peer's shard with its own first token. So its messages keep their order, and those of the
+//! control core reach the peer's control core.
+
+use std::collections::BTreeSet;
+use std::sync::PoisonError;
+
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::VERSION_PUBSUB;
+use gridkv_cluster::wire::frame::Kind;
+use gridkv_cluster::{NodeId, Now, ShardRange};
+use gridkv_core::machine::Core;
+use gridkv_core::pubsub::PeerMessage;
+use gridkv_core::pubsub::streams::Streams;
+
+use super::Cluster;
+use super::link::{Target, WAITING_BYTES_MAX};
+use super::links::Links;
+use crate::runtime::{CoreState, Runtime};
+
+fn state_of(core: &Core) -> Option<&ClusterState> {
+    core.replication.as_ref()?.state().filter(|state| state.own.is_some())
+}
+
+/// Queues a message. Returns `false` when it would not arrive.
+fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
+    let topology =
+        state_of(core).map(|state| &state.topology).filter(|it| it.version >= VERSION_PUBSUB);
+    let Some((member, (first, _))) = topology.and_then(|it| it.by_node(to)).zip(core.shards.ends())
+    else {
+        return false;
+    };
+    let shard = ShardRange::owner(first, member.shard_count).0;
+    let id = links.dial(Target { node: Some(to), address: member.address, shard });
+    // The other half is left to replication.
+    let has_room = links
+        .get(id)
+        .is_some_and(|link| !link.is_failing() && link.waiting_bytes() <= WAITING_BYTES_MAX / 2);
+    if has_room {
+        links.push(id, Kind::PubSub, message.encode());
+    }
+    has_room
+}
+
+impl Runtime {
+    pub(crate) fn route_to_peers(&mut self, now: Now) {
+        let CoreState { cluster: Some(cluster), core, routing, node, counters, .. } =
+            &mut self.state
+        else {
+            return;
+        };
+        let Cluster { links, announcer, has_answers, .. } = &mut **cluster;
+        while let Some((to, message)) = routing.router.poll_peer() {
+            let is_sent = send(links, core, to, &message);
+            counters.unsent_messages +=
+                u64::from(!is_sent && matches!(message, PeerMessage::Messages(_)));
+        }
+        let directory = &*node.pubsub.directory;
+        if let Some(announcer) = announcer
+            && (std::mem::take(has_answers) || routing.is_due || announcer.has_news(directory))
+        {
+            let others = |state: &ClusterState| {
+                state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()
+            };
+            let alive: BTreeSet<NodeId> = state_of(core).map(others).unwrap_or_default();
+            if announcer
+                .turn(now.at, directory, &alive, |to, message| send(links, core, to, message))
+            {
+                node.ports.iter().for_each(|port| port.bell().ring());
+            }
+            let mut streams = node.pubsub.streams.lock().unwrap_or_else(PoisonError::into_inner);
+            if !directory.is_tracked_here() {
+                *streams = Streams::default();
+            } else if streams.poll_lapse(now.wall, &alive) {
+                routing.router.invalidate(None);
+            }
+        }
+        links.flush(&mut self.server.ring, now.wall);
+    }
+
+    pub(super) fn on_peer_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
+        let CoreState { cluster: Some(cluster), core, routing, node, .. } = &mut self.state else {
+            return;
+        };
+        match (message, &mut cluster.announcer) {
+            (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
+            (PeerMessage::Changes(head, entries), _) => {
+                let mut streams =
+                    node.pubsub.streams.lock().unwrap_or_else(PoisonError::into_inner);
+                let has_gap = streams.on_batch(now.wall, from, head);
+                drop(streams);
+                routing.router.invalidate((!has_gap).then_some(&entries));
+            }
+            (PeerMessage::Interest(position, topics), Some(announcer)) => {
+                let answer =
+                    announcer.on_interest(now.at, &node.pubsub.directory, from, position, topics);
+                send(&mut cluster.links, core, from, &answer);
+                cluster.has_answers = true;
+            }
+            (PeerMessage::Taken(position, is_taken), Some(announcer)) => {
+                announcer.on_taken(now.at, from, position, is_taken);
+                cluster.has_answers = true;
+            }
+            (_, None) => {}
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Hashes: fields with values under one key.
+
+use gridkv_core::equivalent;
+use gridkv_core::error::Error;
+use gridkv_core::job::Access;
+use gridkv_core::shard::{FieldMap, Shard};
+
+use super::{Handle, KeyWork};
+
+/// The hash under one key: see [`Handle::hash`].
+///
+/// A key without a value is a hash without fields. [`Handle::delete`] and [`Handle::expire`] apply to all of it. In a
+/// cluster each change is agreed on, whatever the handle's consistency; reads follow the consistency.
+#[derive(Clone, Debug)]
+pub struct HashHandle {
+    handle: Handle,
+    key: Vec<u8>,
+}
+
+impl Handle {
+    /// The hash under `key`, as `HSET` and `HGET` of Redis clients see it. Without an executor, pass its calls to
+    /// [`Blocking::wait`](crate::Blocking::wait).
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
+    /// # let store = engine.handle();
+    /// # futures_lite::future::block_on(async {
+    /// let user = store.hash("user:1");
+    /// user.set("name", "Ada").await?;
+    /// assert_eq!(user.increment("visits", 1).await?, 1);
+    /// assert_eq!(user.get("name").await?.as_deref(), Some(&b"Ada"[..]));
+    /// assert_eq!(user.all().await?.len(), 2);
+    /// # Ok::<(), gridkv::Error>(())
+    /// # })?;
+    /// # engine.shutdown()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn hash(&self, key: impl Into<Vec<u8>>) -> HashHandle {
+        HashHandle { handle: self.clone(), key: key.into() }
+    }
+}
+
+impl HashHandle {
+    /// The value of a field.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongType`] if the key has a string, [`Error::NotUpgraded`], and as [`Handle::get`].
+    pub async fn get(&self, field: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        let field = field.as_ref().to_vec();
+        let get = move |shard: &mut Shard, key: &[u8]| {
+            Ok(shard.hash(key).get(&field)?.map(<[u8]>::to_vec))
+        };
+        self.handle.on_owner(Access::Read, self.key.clone(), get).await
+    }
+
+    /// The names and values of all fields.
+    ///
+    /// # Errors
+    ///
+    /// As [`HashHandle::get`].
+    pub async fn all(&self) -> Result<FieldMap, Error> {
+        let all = |shard: &mut Shard, key: &[u8]| {
+            Ok(shard
+                .hash(key)
+                .all()?
+                .map(|(name, value)| (name.to_vec(), value.to_vec()))
+                .collect())
+        };
+        self.handle.on_owner(Access::Read, self.key.clone(), all).await
+    }
+
+    /// Sets a field, which does not expire. Returns true when it is new.
+    ///
+    /// # Errors
+    ///
+    /// As [`HashHandle::get`] and [`Handle::set`]; `max_value` bounds all fields together.
+    pub async fn set(
+        &self,
+        field: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<bool, Error> {
+        self.set_all([(field, value)]).await.map(|new_count| new_count > 0)
+    }
+
+    /// Sets several fields in one step. Returns the number of new ones.
+    ///
+    /// # Errors
+    ///
+    /// As [`HashHandle::set`].
+    pub async fn set_all(
+        &self,
+        fields: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
+    ) -> Result<usize, Error> {
+        let fields: Vec<(Vec<u8>, Vec<u8>)> =
+            fields.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let bytes = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let words = || (!fields.is_empty()).then(|| equivalent::set_fields(&self.key, &fields));
+        let copies = self.handle.as_command(words, equivalent::length);
+        let set = move |shard: &mut Shard, key: &[u8]| {
+            shard.hash(key).set_all(fields.iter().map(|(name, value)| (&name[..], &value[..])))
+        };
+        self.handle.with_owner(self.writing(bytes), set, copies).await
+    }
+
+    /// Removes a field, and with the last one the key. Returns whether it was there.
+    ///
+    /// # Errors
+    ///
+    /// As [`HashHandle::set`].
+    pub async fn delete(&self, field: impl AsRef<[u8]>) -> Result<bool, Error> {
+        let field = field.as_ref().to_vec();
+        let copies = self
+            .handle
+            .as_command(|| Some(equivalent::delete_field(&self.key, &field)), equivalent::flag);
+        let work = self.writing(field.len());
+        let delete = move |shard: &mut Shard, key: &[u8]| shard.hash(key).delete(&field);
+        self.handle.with_owner(work, delete, copies).await
+    }
+
+    /// Adds `delta` to the decimal integer in a field, which counts as 0 if it is absent. Returns the sum.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`HashHandle::set`].
+    pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
+        let field = field.as_ref().to_vec();
+        let words = || Some(equivalent::increment_field(&self.key, &field, delta));
+        let (copies, work) =
+            (self.handle.as_command(words, equivalent::integer), self.writing(field.len()));
+        let add = move |shard: &mut Shard, key: &[u8]| shard.hash(key).increment(&field, delta);
+        self.handle.with_owner(work, add, copies).await
+    }
+
+    fn writing(&self, bytes: usize) -> KeyWork {
+        KeyWork { access: Access::Write, key: self.key.clone(), bytes }
+    }
+}

@@ -1,0 +1,222 @@
+//! PUBSUB, and the commands about a client's near cache. Subscribing and publishing belong to the session.
+
+use std::collections::BTreeSet;
+
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::strings::len_integer;
+use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::glob;
+use gridkv_core::pubsub::TopicKind;
+use gridkv_core::pubsub::router::ClientAt;
+use gridkv_core::pubsub::tracking::{Mode, Options};
+use gridkv_core::shard::KEY_BYTES_MAX;
+
+use super::node::Task;
+use super::{SessionCall, TaskCall};
+use crate::runtime::Runtime;
+use crate::server::feed::near_caches::PREFIX_COUNT_MAX;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// Steps for comparing all channels with a pattern: about 50 ms.
+const LIST_STEPS_MAX: u64 = 50_000_000;
+
+fn kind_of(call: &SessionCall<'_, '_>) -> TopicKind {
+    if call.arguments[1][0].eq_ignore_ascii_case(&b's') {
+        TopicKind::Shard
+    } else {
+        TopicKind::Channel
+    }
+}
+
+/// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`
+pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
+    let pattern = match call.arguments[2..] {
+        [] => b"*",
+        [pattern] => pattern,
+        _ => {
+            let name = text(call.arguments[1]);
+            return Err(Failure::text(format!(
+                "ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."
+            )));
+        }
+    };
+    let (mut names, mut steps) = (Some(Vec::new()), LIST_STEPS_MAX);
+    call.state.node.pubsub.directory.visit(kind_of(call), |name| {
+        match names
+            .as_mut()
+            .and_then(|names| Some((glob::matches_within(pattern, name, &mut steps)?, names)))
+        {
+            Some((is_match, names)) => names.extend(is_match.then(|| name.to_vec())),
+            None => names = None,
+        }
+    });
+    let names = names.ok_or_else(|| {
+        Failure::text("ERR it takes too long to compare the channels with this pattern")
+    })?;
+    call.reply.array(names.len());
+    names.iter().for_each(|name| call.reply.bulk(name));
+    Ok(())
+}
+
+/// `PUBSUB NUMSUB [channel ...]`, `PUBSUB SHARDNUMSUB [channel ...]`
+#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
+    call.reply.array(2 * (call.arguments.len() - 2));
+    for name in &call.arguments[2..] {
+        let count = call.state.node.pubsub.directory.count(kind_of(call), name);
+        call.reply.bulk(name);
+        call.reply.integer(len_integer(count));
+    }
+    Ok(())
+}
+
+/// `PUBSUB NUMPAT`
+#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
+    call.reply
+        .integer(len_integer(call.state.node.pubsub.directory.topic_count(TopicKind::Pattern)));
+    Ok(())
+}
+
+/// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
+pub(super) fn tracking(call: TaskCall) -> Task {
+    Box::pin(async move {
+        let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
+        if let Some(id) = redirect.map(i64::cast_unsigned) {
+            let find =
+                move |runtime: &mut Runtime| runtime.server.find_target(&mut runtime.state, id);
+            let core =
+                call.handle.on_all_cores(find).await?.into_iter().position(|is_here| is_here);
+            let core = core.ok_or_else(|| {
+                Failure::text("ERR The client ID you want redirect to does not exist")
+            })?;
+            options.iter_mut().for_each(|it| it.redirect = Some(ClientAt { id, core }));
+        }
+        let connection = call.reply_slot.connection.into();
+        let track = move |runtime: &mut Runtime| {
+            runtime.server.track(&mut runtime.state, connection, options)
+        };
+        call.handle.on_core(call.core, track).await??;
+        call.reply_ok();
+        Ok(())
+    })
+}
+
+/// The options, unless tracking is to end, and the client of `REDIRECT`.
+fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
+    let (mut redirect, mut prefixes, mut flags) = (None, Vec::new(), [false; 4]);
+    let mut rest = words[1..].iter();
+    while let Some(word) = rest.next() {
+        if let Some(at) =
+            ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"].iter().position(|it| is_word(word, it))
+        {
+            flags[at] = true;
+        } else if is_word(word, "PREFIX") {
+            prefixes.push(&rest.next().ok_or(Failure::Syntax)?[..]);
+        } else if !is_word(word, "REDIRECT") {
+            return Err(Failure::Syntax);
+        } else if redirect.replace(integer(rest.next().ok_or(Failure::Syntax)?)?).is_some() {
+            return Err(Failure::text("ERR A client can only redirect to a single other client"));
+        }
+    }
+    if !is_word(&words[0], "ON") {
+        return if is_word(&words[0], "OFF") { Ok((None, redirect)) } else { Err(Failure::Syntax) };
+    }
+    let [is_broadcast, opts_in, opts_out, skips_own] = flags;
+    let mode = match (is_broadcast, opts_in, opts_out) {
+        (false, ..) if !prefixes.is_empty() => {
+            Err("ERR PREFIX option requires BCAST mode to be enabled")
+        }
+        (true, false, false) => Ok(Mode::Broadcast),
+        (true, ..) => Err("ERR OPTIN and OPTOUT are not compatible with BCAST"),
+        (_, true, true) => Err("ERR You can't use both OPTIN and OPTOUT"),
+        (_, true, _) => Ok(Mode::OptIn),
+        (.., true) => Ok(Mode::OptOut),
+        _ => Ok(Mode::Reads),
+    };
+    let mode = mode.map_err(Failure::text)?;
+    prefixes.extend((is_broadcast && prefixes.is_empty()).then_some(&b""[..]));
+    Ok((
+        Some(Options { mode, prefixes: checked_prefixes(&prefixes)?, skips_own, redirect: None }),
+        redirect,
+    ))
+}
+
+fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
+    if prefixes.len() > PREFIX_COUNT_MAX || prefixes.iter().any(|it| it.len() > KEY_BYTES_MAX) {
+        let text = format!(
+            "ERR a client can track {PREFIX_COUNT_MAX} prefixes, each at most as long as a key"
+        );
+        return Err(Failure::text(text));
+    }
+    let mut sorted: Vec<(&[u8], usize)> = prefixes.iter().copied().zip(0..).collect();
+    sorted.sort_unstable();
+    if let Some(pair) = sorted.windows(2).find(|pair| pair[1].0.starts_with(pair[0].0)) {
+        let [first, second] =
+            [pair[0].1.min(pair[1].1), pair[0].1.max(pair[1].1)].map(|at| text(prefixes[at]));
+        return Err(Failure::text(format!(
+            "ERR Prefix '{first}' overlaps with another provided prefix '{second}'. Prefixes for a single client must not overlap."
+        )));
+    }
+    Ok(prefixes.iter().map(|it| it.to_vec()).collect())
+}
+
+/// `CLIENT CACHING YES | NO`
+pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
+    let Some(tracking) = &mut call.client.tracking else {
+        return Err(Failure::text(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
+        ));
+    };
+    let known = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
+    let (word, mode, name) =
+        known.into_iter().find(|it| is_word(call.arguments[2], it.0)).ok_or(Failure::Syntax)?;
+    if tracking.mode != mode {
+        let text = format!(
+            "ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode."
+        );
+        return Err(Failure::text(text));
+    }
+    tracking.is_exception = true;
+    call.reply.ok();
+    Ok(())
+}
+
+/// `CLIENT GETREDIR`
+#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+pub(super) fn redirect(call: &mut SessionCall<'_, '_>) -> Result {
+    call.reply.integer(call.client.redirect());
+    Ok(())
+}
+
+/// `CLIENT TRACKINGINFO`
+#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
+    let options = call.state.feed.trackers.get(call.client.id).map(|(options, _)| options);
+    let flags = call.client.tracking.as_ref().zip(options).map_or_else(
+        || vec![("off", true)],
+        |(it, options)| {
+            vec![
+                ("on", true),
+                ("bcast", it.mode == Mode::Broadcast),
+                ("optin", it.mode == Mode::OptIn),
+                ("caching-yes", it.mode == Mode::OptIn && it.is_exception),
+                ("optout", it.mode == Mode::OptOut),
+                ("caching-no", it.mode == Mode::OptOut && it.is_exception),
+                ("noloop", options.skips_own),
+                ("broken_redirect", it.is_redirect_broken),
+            ]
+        },
+    );
+    call.reply.map(3);
+    call.reply.bulk(b"flags");
+    call.reply.set(flags.iter().filter(|it| it.1).count());
+    flags.iter().filter(|it| it.1).for_each(|it| call.reply.bulk(it.0.as_bytes()));
+    call.reply.bulk(b"redirect");
+    call.reply.integer(call.client.redirect());
+    call.reply.bulk(b"prefixes");
+    call.reply.array(options.map_or(0, |it| it.prefixes.len()));
+    options.iter().flat_map(|it| &it.prefixes).for_each(|prefix| call.reply.bulk(prefix));
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Messages and near caches over several nodes.
+
+use gridkv_tests::client::{Client, ok};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::{despite_stalls, until};
+
+#[test]
+fn messages_travel_only_to_nodes_with_subscribers() {
+    despite_stalls(|| {
+        let mut cluster = Cluster::start(3, &Spec::memory());
+        let (mut publisher, mut subscriber) =
+            (cluster.members[0].connect(), cluster.members[1].connect());
+        // A confirmed subscription misses nothing.
+        for number in 0..30 {
+            subscriber.ask(&format!("SUBSCRIBE c{number}"));
+            assert_eq!(
+                publisher.say(&format!("PUBLISH c{number} m")),
+                "0",
+                "it counts those of its own node"
+            );
+            assert_eq!(subscriber.heard(), format!("message c{number} m"));
+        }
+        let (before, payload) =
+            (cluster.members[2].metric("gridkv_cluster_link_bytes_in_total"), "m".repeat(100_000));
+        (0..50)
+            .for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
+        for number in 0..50 {
+            assert!(
+                subscriber.heard() == format!("message c0 {number}{payload}")
+                    && publisher.heard() == "0"
+            );
+        }
+        assert!(
+            cluster.members[2].metric("gridkv_cluster_link_bytes_in_total") - before < 1_000_000
+        );
+        // As one change of a key, on whichever node; and in steps.
+        for key in ["a", "b", "c", "d"] {
+            publisher.exec(&[&["INCR", key], &["PUBLISH", "c1", key]]).unwrap();
+            publisher.call(&[
+                "EVAL",
+                "redis.call('PUBLISH', 'c1', redis.call('INCR', KEYS[1]))",
+                "1",
+                key,
+            ]);
+            publisher
+                .exec(&[&["GET", key], &["GET", "other"], &["PUBLISH", "c1", "steps"]])
+                .unwrap();
+            assert_eq!(
+                [(); 3].map(|()| subscriber.heard()),
+                [key, "2", "steps"].map(|it| format!("message c1 {it}"))
+            );
+        }
+    });
+}
+
+#[test]
+fn restarted_node_learns_of_subscriptions() {
+    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut subscriber = cluster.members[1].connect();
+    subscriber.ask("PSUBSCRIBE c*");
+    cluster.members[2].kill();
+    assert_eq!(subscriber.say("SSUBSCRIBE s"), "ssubscribe s 1", "a dead node holds nothing up");
+    cluster.members[2].start();
+    let mut publisher = cluster.members[2].connect();
+    until("a message arrives", || {
+        publisher.say("PUBLISH c1 m") == "0" && !subscriber.hears_nothing()
+    });
+}
+
+/// Reads a key until its value is known and not withdrawn yet.
+fn cached(cache: &mut Client, key: &str) -> String {
+    cache.send(&["GET", key]);
+    std::iter::repeat_with(|| cache.heard())
+        .find(|it| !it.starts_with("invalidate"))
+        .expect("it has no end")
+}
+
+#[test]
+fn near_cache_hears_of_other_nodes_and_losses() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
+    let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
+    cache.ask("HELLO 3");
+    assert_eq!(cache.ask("CLIENT TRACKING ON"), ok());
+    // Most keys have no copy on its node.
+    let mut named_count = 0;
+    for key in (0..40).map(|number| format!("k{number}")) {
+        assert_eq!(cached(&mut cache, &key), "-");
+        assert_eq!(writer.call(&["SET", &key, "v"]), ok());
+        let heard = cache.heard();
+        assert!(heard == format!("invalidate {key}") || heard == "invalidate -", "{heard}");
+        named_count += usize::from(heard.ends_with(&key));
+    }
+    assert!(named_count > 20, "all was withdrawn too often");
+    cached(&mut cache, "k0");
+    cluster.members[2].pause();
+    assert_eq!(cache.heard(), "invalidate -", "what a silent node has changed is unknown");
+    cluster.members[2].resume();
+}

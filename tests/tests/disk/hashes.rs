@@ -1,0 +1,47 @@
+//! Hashes in stores on disk.
+
+use gridkv_tests::client::{Client, ok};
+use gridkv_tests::data::{on_disk, reopened};
+use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::program::{command, run};
+
+fn check(client: &mut Client) {
+    let requests =
+        ["HGETALL h", "HEXPIRETIME h FIELDS 2 a b", "EXPIRETIME h", "TYPE s", "HLEN long"];
+    assert_eq!(
+        requests.map(|it| client.say(it)),
+        ["a 1 b 3", "4102444800 -1", "4102444900", "string", "2"]
+    );
+}
+
+#[test]
+fn hashes_outlast_restart_export_and_import() {
+    for storage in ["file", "lsm"] {
+        let place = tempfile::tempdir().unwrap();
+        let (data, file) = (place.path().join("data"), place.path().join("dump.rdb"));
+        let node = Node::open(on_disk(SHAPES[1], &data).storage(storage));
+        let mut client = node.connect();
+        let long = format!("HSET long a 1 b {}", "v".repeat(200_000));
+        let requests = [
+            "HSET h a 1 b 2",
+            "HINCRBY h b 1",
+            "HEXPIREAT h 4102444800 FIELDS 1 a",
+            "EXPIREAT h 4102444900",
+        ];
+        for request in requests.into_iter().chain(["HSET s a 1", "SET s v", &long]) {
+            client.ask(request);
+        }
+        node.stop();
+        let node = Node::open(reopened(2, &data).storage(storage));
+        let mut client = node.connect();
+        check(&mut client);
+        let transfer = |verb| {
+            run(command(&[verb, file.to_str().unwrap(), "--node", &node.address.to_string()]))
+        };
+        assert!(transfer("export").out.contains("1 hashes have fields that expire"));
+        assert_eq!(client.ask("FLUSHALL"), ok());
+        assert_eq!(transfer("import").out, "3 keys were written\n");
+        check(&mut client);
+        node.stop();
+    }
+}

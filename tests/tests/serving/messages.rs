@@ -1,0 +1,152 @@
+//! Clients that publish and subscribe.
+
+use gridkv_tests::client::{End, encode, ok, text};
+use gridkv_tests::data::on_disk;
+use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::until;
+
+#[test]
+fn messages_reach_all_cores_in_order() {
+    for shape in SHAPES {
+        let node = Node::start(shape);
+        let mut subscribers = [(); 4].map(|()| node.connect());
+        subscribers[1].ask("HELLO 3");
+        for subscriber in &mut subscribers {
+            assert_eq!(
+                [subscriber.say("SUBSCRIBE a b"), subscriber.heard()],
+                ["subscribe a 1", "subscribe b 2"]
+            );
+        }
+        let mut publisher = node.connect();
+        let channel = |number: usize| ["a", "a", "b"][number % 3];
+        let requests = (0..500).flat_map(|it| encode(&["PUBLISH", channel(it), &it.to_string()]));
+        publisher.send_raw(&requests.collect::<Vec<_>>());
+        for number in 0..500 {
+            assert_eq!(publisher.heard(), "4");
+            let expected = format!("message {} {number}", channel(number));
+            subscribers.iter_mut().for_each(|it| assert_eq!(it.heard(), expected));
+        }
+        drop(subscribers);
+        until("they are forgotten", || publisher.say("PUBSUB CHANNELS").is_empty());
+        node.stop();
+    }
+}
+
+#[test]
+fn channels_patterns_and_shard_channels_are_apart() {
+    let node = Node::on_two_cores();
+    let (mut subscriber, mut client) = (node.connect(), node.connect());
+    assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 1");
+    assert_eq!(subscriber.say("PSUBSCRIBE n*"), "psubscribe n* 2");
+    assert_eq!(subscriber.say("SSUBSCRIBE news"), "ssubscribe news 1");
+    for (request, reply) in [
+        ("PUBLISH news 1", "2"),
+        ("SPUBLISH news 2", "1"),
+        ("SPUBLISH nothing 3", "0"),
+        ("PUBLISH nothing 4", "1"),
+        ("PUBSUB NUMSUB news nothing", "news 1 nothing 0"),
+        ("PUBSUB SHARDNUMSUB news", "news 1"),
+        ("PUBSUB SHARDCHANNELS n?ws", "news"),
+        ("PUBSUB CHANNELS x*", ""),
+        ("PUBSUB NUMPAT", "1"),
+    ] {
+        assert_eq!(client.say(request), reply, "{request}");
+    }
+    let expected =
+        ["message news 1", "pmessage n* news 1", "smessage news 2", "pmessage n* nothing 4"];
+    assert_eq!([(); 4].map(|()| subscriber.heard()), expected);
+    assert!(client.ask_error(&format!("PUBLISH {} x", "c".repeat(70_000))).contains("at most"));
+    assert_eq!(client.say("CLIENT KILL TYPE pubsub"), "1");
+    node.stop();
+}
+
+/// The keys are on several cores, and a script may be run again: each message comes once, after the writes.
+#[test]
+fn transactions_and_scripts_publish_once() {
+    let place = tempfile::tempdir().unwrap();
+    for node in [Node::on_two_cores(), Node::open(on_disk(SHAPES[1], place.path()))] {
+        let (mut subscriber, mut client) = (node.connect(), node.connect());
+        subscriber.ask("SUBSCRIBE c");
+        let keys = node.key_of_each_shard();
+        let script = "redis.call('PUBLISH', 'c', redis.call('INCR', KEYS[1])) return redis.call('GET', KEYS[2])";
+        for (first, second) in [(&keys[0], &keys[0]), (&keys[1], &keys[1]), (&keys[0], &keys[1])] {
+            let replies =
+                client.exec(&[&["PUBLISH", "c", "m"], &["SET", first, "0"], &["SET", second, "0"]]);
+            assert_eq!(replies.unwrap()[1..], [ok(), ok()]);
+            client.call(&["EVAL", script, "2", first, second]);
+            assert_eq!([subscriber.heard(), subscriber.heard()], ["message c m", "message c 1"]);
+        }
+        client.ask("WATCH k");
+        client.ask("SET k v");
+        assert_eq!(client.exec(&[&["PUBLISH", "c", "never"]]), None);
+        assert_eq!(client.say("PUBLISH c last"), "1");
+        assert_eq!(subscriber.heard(), "message c last");
+        node.stop();
+    }
+}
+
+#[test]
+fn message_never_splits_a_long_reply() {
+    let node = Node::on_two_cores();
+    let (mut both, mut publisher) = (node.connect(), node.connect());
+    both.ask("HELLO 3");
+    both.ask("SUBSCRIBE c");
+    let keys = (0..40_000).map(|number| number.to_string());
+    let long = encode(&["MGET".to_owned()].into_iter().chain(keys).collect::<Vec<_>>());
+    let mut send = both.sender();
+    std::thread::scope(|scope| {
+        scope.spawn(move || (0..3).for_each(|_| send(&long)));
+        (0..300).for_each(|_| drop(publisher.ask("PUBLISH c m")));
+    });
+    let absent = ["-"; 40_000].join(" ");
+    (0..303).map(|_| both.heard()).for_each(|it| assert!(it == "message c m" || it == absent));
+    node.stop();
+}
+
+#[test]
+fn slow_subscriber_is_cut_off_alone() {
+    let node = Node::open(with(builder(SHAPES[1]), "output_limit", "1MiB"));
+    let (mut slow, mut quick, mut publisher) = (node.connect(), node.connect(), node.connect());
+    slow.ask("SUBSCRIBE c");
+    quick.ask("SUBSCRIBE c");
+    let publish = format!("PUBLISH c {}", "m".repeat(100_000));
+    until("who does not read is cut off", || {
+        let count = publisher.say(&publish);
+        assert_eq!(quick.heard().len(), publish.len());
+        count == "1"
+    });
+    assert!(
+        text(&publisher.ask("INFO stats")).contains("client_output_buffer_limit_disconnections:1")
+    );
+    node.stop();
+}
+
+#[test]
+fn users_have_only_their_channels() {
+    let node = Node::on_two_cores();
+    let (mut admin, mut app, mut subscriber) = (node.connect(), node.connect(), node.connect());
+    assert_eq!(admin.ask("ACL SETUSER app on nopass ~* +@all &app:*"), ok());
+    assert_eq!([app.ask("AUTH app x"), subscriber.ask("AUTH app x")], [ok(), ok()]);
+    for request in
+        ["PUBLISH other m", "SPUBLISH other m", "SUBSCRIBE app:1 other", "PSUBSCRIBE app:1*"]
+    {
+        assert_eq!(
+            app.ask_error(request),
+            "NOPERM No permissions to access a channel",
+            "{request}"
+        );
+    }
+    assert!(
+        text(&app.call(&["EVAL", "return redis.call('PUBLISH', 'other', 'm')", "0"]))
+            .contains("a channel")
+    );
+    assert_eq!(subscriber.say("PSUBSCRIBE app:*"), "psubscribe app:* 1");
+    assert_eq!(app.say("PUBLISH app:1 m"), "1");
+    assert_eq!(subscriber.heard(), "pmessage app:* app:1 m");
+    app.ask("MULTI");
+    app.ask("PUBLISH app:1 m");
+    assert_eq!(admin.ask("ACL SETUSER app resetchannels"), ok());
+    assert!(app.say("EXEC").starts_with("NOPERM"));
+    assert_eq!(subscriber.rest().1, End::Closed);
+    node.stop();
+}
