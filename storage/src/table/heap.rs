@@ -58,7 +58,8 @@ const INDEX_BITS: u32 = 12;
 const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
 const PAGE_COUNT_MAX: usize = 1 << (CELL_BITS - INDEX_BITS);
 
-const PAGE_BYTES: usize = 64 << 10;
+/// A little less than a size class: mimalloc adds the alignment to a large request, and would give 80 KiB for 64.
+const PAGE_BYTES: usize = (64 << 10) - 16;
 const CELL_BYTES_MIN: usize = 16;
 /// Longest item that lies in a page.
 const CELL_BYTES_MAX: usize = 8 << 10;
