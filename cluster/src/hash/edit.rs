@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::{Field, Fields, HAS_EXPIRIES, IS_WIDE, NEVER, millis_of, width};
+use super::{Field, Fields, HAS_EXPIRIES, IS_WIDE, LEADING_TIME_COUNT, NEVER, millis_of, width};
 use crate::time::WallTime;
 
 /// The change of one field.
@@ -64,7 +64,7 @@ impl<'a> Plan<'a> {
         self.count += indexes.len();
         self.entry_bytes += entries.len();
         if old.has_expiries() {
-            self.note_expiry(indexes.clone().map(|index| old.millis(index)).min().unwrap_or(NEVER));
+            self.note_expiry(old.first_millis(indexes.clone()));
         }
         self.pieces.push(Piece::Kept(indexes, entries));
     }
@@ -125,7 +125,7 @@ impl<'a> Plan<'a> {
         for piece in &self.pieces {
             match piece {
                 Piece::New(field) => out.extend(millis_of(field.expires_at).to_le_bytes()),
-                Piece::Kept(indexes, _) => match old.times.get(super::LEADING_TIME_COUNT..) {
+                Piece::Kept(indexes, _) => match old.times.get(LEADING_TIME_COUNT..) {
                     Some(times) => out.extend(times[indexes.clone()].as_flattened()),
                     None => out.resize(out.len() + 8 * indexes.len(), 0xff),
                 },
@@ -173,28 +173,58 @@ impl<'a> Fields<'a> {
         plan.count
     }
 
-    /// Prepares one edit for the place where the value lies. `None` when it needs [`Fields::write`]: expiries are
-    /// involved, the index changes its width, or no field is left.
+    /// The earliest expiry of these fields.
+    fn first_millis(&self, indexes: Range<usize>) -> u64 {
+        let times =
+            self.times.get(LEADING_TIME_COUNT + indexes.start..LEADING_TIME_COUNT + indexes.end);
+        times.unwrap_or_default().iter().map(|at| u64::from_le_bytes(*at)).fold(NEVER, u64::min)
+    }
+
+    /// The first expiry of all fields after that of one has become `new`, or the field is removed (`None`). Returns
+    /// `None` if none would be left, or the record's own expiry might change.
+    fn first_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
+        let (first, old) =
+            (u64::from_le_bytes(self.times[1]), found.ok().map(|index| self.millis(index)));
+        if old == new {
+            return Some(first);
+        }
+        (0..self.count).find(|index| Ok(*index) != found && self.millis(*index) == NEVER)?;
+        let of_others = match found {
+            Ok(index) if old == Some(first) => {
+                self.first_millis(0..index).min(self.first_millis(index + 1..self.count))
+            }
+            _ => first,
+        };
+        Some(of_others.min(new.unwrap_or(NEVER))).filter(|it| *it != NEVER)
+    }
+
+    /// Prepares one edit for the place where the value lies. `None` when it needs [`Fields::write`]: the index changes its
+    /// form, no field is left, one has expired, or the record's expiry may change.
     #[inline]
     #[must_use]
-    pub fn splice<'e>(&self, edit: Edit<'e>) -> Option<Splice<'e>> {
-        let field = match edit {
-            Edit::Set(field @ Field { expires_at: None, .. }) => Some(field),
-            Edit::Remove(_) => None,
-            Edit::Set(_) | Edit::Expire(..) => return None,
-        };
-        if self.count == 0 || self.has_expiries() {
-            return None;
-        }
+    pub fn splice<'e>(&self, edit: Edit<'e>, now: WallTime) -> Option<Splice<'e>> {
         let found = self.search(edit.name());
+        let (field, millis) = match edit {
+            Edit::Set(field) => (Some(field), Some(millis_of(field.expires_at))),
+            Edit::Remove(_) => (None, None),
+            Edit::Expire(_, at) => (None, Some(found.map(|_| millis_of(at)).ok()?)),
+        };
+        let first_expiry = match self.has_expiries() {
+            true if self.has_expired(now) => return None,
+            true => Some(self.first_after(found, millis)?),
+            false if self.count == 0 || millis.is_some_and(|it| it != NEVER) => return None,
+            false => None,
+        };
         let index = found.unwrap_or_else(|index| index);
         let old = self.span(index..index + usize::from(found.is_ok()));
         self.entries.get(old.clone())?;
-        let new_len = field.as_ref().map_or(0, entry_len);
+        let new_len = field.as_ref().map_or_else(|| millis.map_or(0, |_| old.len()), entry_len);
         let (is_wide, is_present) = (self.is_wide, found.is_ok());
         let entry_bytes = self.entries.len();
         let splice = Splice {
             field,
+            millis,
+            first_expiry,
             is_wide,
             count: self.count,
             entry_bytes,
@@ -211,8 +241,12 @@ impl<'a> Fields<'a> {
 /// One edit of a value in its place: see [`Fields::splice`].
 #[derive(Clone, Debug)]
 pub struct Splice<'a> {
-    /// `None` removes.
+    /// `None` keeps the entry, or removes it.
     field: Option<Field<'a>>,
+    /// The field's new expiry; `None` removes.
+    millis: Option<u64>,
+    /// That of all fields, if the value has times.
+    first_expiry: Option<u64>,
     is_wide: bool,
     count: usize,
     entry_bytes: usize,
@@ -231,7 +265,7 @@ impl Splice<'_> {
     }
 
     fn new_count(&self) -> usize {
-        self.count + usize::from(self.field.is_some()) - usize::from(self.is_present)
+        self.count + usize::from(self.millis.is_some()) - usize::from(self.is_present)
     }
 
     /// Where the end of an index stands in the value.
@@ -239,10 +273,17 @@ impl Splice<'_> {
         1 + width(self.is_wide) * (1 + index)
     }
 
+    /// Where the time of an index stands in a value with `count` fields; behind the last one the entries begin.
+    const fn time_at(&self, count: usize, index: usize) -> usize {
+        self.end_at(count)
+            + if self.first_expiry.is_some() { 8 * (LEADING_TIME_COUNT + index) } else { 0 }
+    }
+
     /// The length of the value after the edit, in bytes.
     #[must_use]
     pub fn value_len(&self) -> usize {
-        self.end_at(self.new_count()) + self.entry_bytes - self.old.len() + self.new_len
+        self.time_at(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
+            + self.new_len
     }
 
     /// Edits the value at the beginning of `bytes`. If a value replaces one of its length, nothing else moves.
@@ -252,14 +293,20 @@ impl Splice<'_> {
     /// When `bytes` is shorter than the value before or after.
     #[inline]
     pub fn apply(&self, bytes: &mut [u8]) {
-        let (entries_at, is_wide) = (self.end_at(self.count), self.is_wide);
-        let later = self.index + usize::from(self.field.is_some());
-        // The later ends with the earlier entries, and the later entries.
-        let middle =
-            self.end_at(self.index + usize::from(self.is_present))..entries_at + self.old.start;
-        let tail = entries_at + self.old.end..entries_at + self.entry_bytes;
-        let mut entry_at = self.end_at(later) + middle.len();
-        let mut moves = [(middle, self.end_at(later)), (tail, entry_at + self.new_len)];
+        let (count, new_count, is_wide) = (self.count, self.new_count(), self.is_wide);
+        let (entries_at, behind) =
+            (self.time_at(count, count), self.index + usize::from(self.is_present));
+        let later = self.index + usize::from(self.millis.is_some());
+        let mut entry_at = self.time_at(new_count, new_count) + self.old.start;
+        // The later ends with the earlier times; the later times with the earlier entries; the later entries.
+        let mut moves = [
+            (self.end_at(behind)..self.time_at(count, self.index), self.end_at(later)),
+            (
+                self.time_at(count, behind)..entries_at + self.old.start,
+                self.time_at(new_count, later),
+            ),
+            (entries_at + self.old.end..entries_at + self.entry_bytes, entry_at + self.new_len),
+        ];
         if !self.is_present {
             moves.reverse();
         }
@@ -269,6 +316,12 @@ impl Splice<'_> {
         let later_ends = self.end_at(later)..self.end_at(self.new_count());
         add_to_all(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
         set_number(&mut bytes[1..], self.new_count(), is_wide);
+        if let Some(first) = self.first_expiry {
+            let own = self.millis.map(|it| (self.time_at(new_count, self.index), it));
+            for (at, millis) in own.into_iter().chain([(self.time_at(new_count, 0) - 8, first)]) {
+                bytes[at..at + 8].copy_from_slice(&millis.to_le_bytes());
+            }
+        }
         let Some(field) = &self.field else { return };
         set_number(&mut bytes[self.end_at(self.index)..], self.old.start + self.new_len, is_wide);
         entry_parts(field, |part| {

@@ -98,14 +98,21 @@ proptest! {
     }
 
     #[test]
-    fn splice_gives_the_bytes_of_its_result(mut model in model(0.01), name in name(), held in option::of(held(0.01))) {
+    fn splice_gives_the_bytes_of_its_result(
+        mut model in prop_oneof![model(0.01), model(0.4)], name in name(), mut held in option::of(held(0.4)), keeps: bool,
+    ) {
         let mut bytes = encode(&model, None);
-        let Some(splice) = Fields::of(&bytes).splice(edit(&name, held.as_ref())) else { return Ok(()) };
+        let kept = held.as_mut().zip(model.get(&name)).filter(|_| keeps);
+        let retimed = kept.map(|(new, old)| { new.0.clone_from(&old.0); Edit::Expire(&name, new.1) });
+        let (fields, edit) = (Fields::of(&bytes), retimed.unwrap_or_else(|| edit(&name, held.as_ref())));
+        let Some(splice) = fields.splice(edit, WallTime::EPOCH) else { return Ok(()) };
+        let of_record = fields.record_expiry(None);
         prop_assert_eq!(splice.is_present(), model.contains_key(&name));
         bytes.resize(bytes.len().max(splice.value_len()), 0);
         splice.apply(&mut bytes);
         change(&mut model, &name, held.as_ref());
         prop_assert!(bytes[..splice.value_len()] == encode(&model, None));
+        prop_assert_eq!(Fields::of(&bytes).record_expiry(None), of_record);
     }
 
     #[test]
@@ -141,7 +148,7 @@ proptest! {
         let mut after = Vec::new();
         fields.write(&[edit], None, Some(now), &mut after);
         prop_assert!(after.len() <= 7 * bytes.len() + 34_000);
-        if let Some(splice) = fields.splice(edit) {
+        if let Some(splice) = fields.splice(edit, now) {
             bytes.resize(bytes.len().max(splice.value_len()), 0);
             splice.apply(&mut bytes);
         }

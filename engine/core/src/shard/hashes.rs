@@ -118,11 +118,14 @@ impl Shard {
         if let [edit] = edits[..]
             && self.overlay.is_none()
             && !self.has_log
-            && let Some(splice) = fields_of(self.look(key)?)?.splice(edit)
+            && let now = self.now
+            && let Some(splice) = fields_of(self.look(key)?)?.splice(edit, now)
         {
             let is_set = matches!(edit, Edit::Set(_));
             if !is_set && !splice.is_present() || self.splice(key, &splice) {
-                return Ok(usize::from(is_set != splice.is_present()));
+                return Ok(usize::from(
+                    is_set != splice.is_present() && !matches!(edit, Edit::Expire(..)),
+                ));
             }
         }
         let mut scratch = std::mem::take(&mut self.scratch);
