@@ -3,7 +3,7 @@
 
     bench/hashes.py PROGRAMS PEER [SECTION...]     # the directory with gridkv and gridkv-bench; a program
 
-Sections: small, memory, curve, messages. Servers run on processor 0, the load on processor 1. Figures are processor time
+Sections: small, memory, curve, messages, cluster. Servers run on processor 0, the load on processor 1. Figures are processor time
 in microseconds, and its ratio to that of the peer. Requests on hashes are measured by `gridkv-bench compare`.
 """
 import contextlib
@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from statistics import median
 
 from transactions import Server, bulk, encode, expect
@@ -51,7 +52,7 @@ def compare(servers, command, key_count, connection_count, pipeline, sizes=len(V
 
 @contextlib.contextmanager
 def both(key_count=0, field_count=0):
-    ours = f"{sys.argv[1]}/gridkv --storage memory --cpus 0 --admin off --max-clients 15000 --listen 127.0.0.1:{{port}}".split()
+    ours = f"taskset -c 0 {sys.argv[1]}/gridkv --storage memory --cpus 0 --admin off --max-clients 15000 --listen 127.0.0.1:{{port}}".split()
     theirs = ["taskset", "-c", "0", sys.argv[2], "--port", "{port}", "--save", "", "--maxclients", "15000"]
     with Server(ours) as one, Server(theirs) as other:
         for server in (one, other):
@@ -80,7 +81,7 @@ def memory():
 def curve():
     commands = {**CHANGES, "HSET, other length": "HSET {key} field:5 {value}", **OTHERS}
     print("| fields of 16 bytes, pipeline 16 |", " | ".join(commands), "|\n" + "|---" * (len(commands) + 1) + "|")
-    for field_count, size in ((140, "4 KiB"), (2_200, "64 KiB"), (33_000, "1 MiB"), (480_000, "15 MiB")):
+    for field_count, size in ((140, "4 KiB"), (2_200, "64 KiB"), (33_000, "1 MiB"), (260_000, "8 MiB")):
         with both(1, field_count) as servers:
             cells = []
             for name, command in commands.items():
@@ -113,7 +114,6 @@ def deliver(server, count, pipeline):
 
 
 def messages():
-    os.sched_setaffinity(0, {1})
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     print("| subscribers; for one message of 64 bytes to one | pipeline 1 | pipeline 16 |\n|---|---|---|")
     for count in (1, 100, 10_000):
@@ -126,9 +126,36 @@ def messages():
             print(f"| {count:,} |", " | ".join(cells), "|", flush=True)
 
 
+def cluster():
+    """Bytes that three nodes send each other for a request, at quorum. It counts their other traffic, too."""
+
+    def node(place, number):
+        ports = f"--cluster 127.0.0.1:1760{number} --admin 127.0.0.1:1750{number}" + " --join 127.0.0.1:17600" * (number > 0)
+        words = f"--storage memory --cores 1 --data {place}/{number} --listen 127.0.0.1:{{port}} {ports}"
+        return Server([f"{sys.argv[1]}/gridkv", *words.split()])
+
+    def sent():
+        pages = (urllib.request.urlopen(f"http://127.0.0.1:1750{it}/metrics").read().decode() for it in range(3))
+        lines = (line.split() for page in pages for line in page.splitlines())
+        return sum(int(it[1]) for it in lines if it[0] == "gridkv_cluster_link_bytes_out_total")
+
+    print("| bytes between three nodes | HINCRBY | HGET |\n|---|---:|---:|")
+    with tempfile.TemporaryDirectory() as place, node(place, 0) as first, node(place, 1), node(place, 2):
+        time.sleep(5)
+        for field_count in (10, 100, 200, 2_200, 33_000):
+            fill(first, 1, field_count)
+            cells = []
+            for name in ("HINCRBY", "HGET"):
+                before = sent()
+                bench("run", [first], CHANGES[name], 1, "-n", 500, "-c", 1, "--warmup", "0s")
+                cells.append(f"{(sent() - before) // 500:,}")
+            print(f"| {field_count:,} fields |", " | ".join(cells), "|", flush=True)
+
+
 if __name__ == "__main__":
     if len(sys.argv) < 3:
         sys.exit(__doc__)
-    for section in sys.argv[3:] or ["small", "memory", "curve", "messages"]:
-        {it.__name__: it for it in (small, memory, curve, messages)}[section]()
+    os.sched_setaffinity(0, {1})
+    for section in sys.argv[3:] or ["small", "memory", "curve", "messages", "cluster"]:
+        {it.__name__: it for it in (small, memory, curve, messages, cluster)}[section]()
         print()

@@ -18,8 +18,9 @@ use super::directory::{Audience, Directory};
 use super::streams::HEARTBEAT;
 use crate::account::Effort;
 
-/// Bytes that a core has to write to its subscribers, beyond which publishers wait.
-pub const WORK_MAX: usize = Effort::TURN;
+/// Bytes that a core has to write to its subscribers, beyond which publishers wait. Several turns of it, so that each
+/// of thousands of subscribers gets many messages by one send.
+pub const WORK_MAX: usize = 4 * Effort::TURN;
 /// Bytes of entries that may wait for one core.
 pub const BYTES_MAX: usize = 64 << 20;
 /// What a message to one subscriber counts, besides its bytes.

@@ -30,15 +30,25 @@ impl Showing<'_> {
     #[inline(always)]
     pub(super) fn show<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
         self.effort.add(record.value.len());
+        if record.value_type == ValueType::Hash || record.expires_at.is_some() {
+            record.expires_at = self.key_expiry(key, record);
+        }
+        record
+    }
+
+    /// Also sets the timer for near caches. Apart, so that a read of a plain string does not pay for it.
+    #[inline(never)]
+    fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
         let is_hash = record.value_type == ValueType::Hash;
-        if (is_hash || record.expires_at.is_some()) && self.changed.directory().is_tracked() {
+        if self.changed.directory().is_tracked() {
             self.changed.on_kept(key, is_hash.then_some(record.value), record.expires_at, self.now);
         }
         // Without an expiry of its record, its key has none either.
-        if is_hash && record.expires_at.is_some() {
-            record.expires_at = Fields::of(record.value).key_expiry(record.expires_at);
+        if is_hash {
+            Fields::of(record.value).key_expiry(Some(record.expires_at?))
+        } else {
+            record.expires_at
         }
-        record
     }
 }
 
@@ -47,7 +57,7 @@ impl Shard {
     /// The string of `key`; [`Error::WrongType`] for another value. Counts as a use of the key.
     #[inline]
     pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
-        only_string(self.read_any(key)?)
+        only_string(self.find::<true>(key)?)
     }
 
     /// The same for reads of many keys, to which another type is no value.

@@ -17,6 +17,11 @@ impl Shard {
     /// Begins to keep views; [`Shard::load_keys`] must follow. If the store reports nothing, the read index stays empty
     /// and the listener is never called.
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
+        if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
+            // Only near caches have to be told, and reads look at no views.
+            let changed = Rc::clone(&self.changed);
+            return self.replicated.observe(Rc::new(move |event| changed.on_event(&event)));
+        }
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);
         let reporting =
