@@ -13,6 +13,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::rdb::{Commands, Entries, Entry, Value, dump};
 use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
 use gridkv_cluster::hash::Fields;
+use gridkv_core::resp;
 
 use super::admin::node_flag;
 use super::target::{Refused, Target};
@@ -212,37 +213,54 @@ impl Selected {
     }
 }
 
-/// Expiries that have passed. They are applied last: commands that came in time may have put them off, and would else
-/// make a part of the value anew.
+/// Takes the place of an expiry that has passed, in the year 6429.
+const PUT_OFF_MILLIS: u64 = 1 << 47;
+
+/// Expiries of keys that have passed. They are applied last: commands that came in time may have changed them, and would
+/// else make a part of the value anew.
 struct Overdue {
     now: u128,
     /// The first keys of the file's commands.
     named: BTreeSet<Vec<u8>>,
+    /// Keys that may have [`PUT_OFF_MILLIS`].
     keys: BTreeSet<Vec<u8>>,
 }
 
 impl Overdue {
-    /// Whether a command is such an expiry.
-    fn follow(&mut self, words: &[Vec<u8>]) -> bool {
-        let is_past =
-            |at: &[u8]| String::from_utf8_lossy(at).parse().is_ok_and(|at: u128| at <= self.now);
-        match (&name_of(words)[..], &words[1..]) {
-            ("pexpireat", [key, at]) if is_past(at) => {
-                self.keys.insert(key.clone());
-                return true;
+    /// Puts off such an expiry in a command.
+    fn rewrite(&mut self, words: &mut Vec<Vec<u8>>) {
+        let at = match (&name_of(words)[..], &words[1..]) {
+            ("pexpireat", _) => {
+                // Its condition held when it was logged.
+                words.truncate(3);
+                Some(2)
             }
-            ("set", [_, _, options @ ..])
-                if options.iter().any(|it| it.eq_ignore_ascii_case(b"keepttl")) => {}
-            ("pexpireat" | "persist" | "set" | "getset", [key, ..]) => _ = self.keys.remove(key),
-            ("del" | "unlink", keys) => keys.iter().for_each(|key| _ = self.keys.remove(key)),
-            ("mset", pairs) => pairs.iter().step_by(2).for_each(|key| _ = self.keys.remove(key)),
-            ("rename" | "renamenx", [from, to]) if self.keys.remove(from) => {
-                _ = self.keys.insert(to.clone());
+            ("set", _) => (4..words.len()).find(|at| words[at - 1].eq_ignore_ascii_case(b"pxat")),
+            ("rename" | "renamenx" | "copy", [from, to, ..]) if self.keys.contains(from) => {
+                self.keys.insert(to.clone());
+                None
             }
-            ("rename", [_, to]) => _ = self.keys.remove(to),
-            _ => {}
+            _ => None,
+        };
+        let is_past = |at: &&mut Vec<u8>| {
+            String::from_utf8_lossy(at).parse().is_ok_and(|at: u128| at <= self.now)
+        };
+        if let Some(time) = at.and_then(|at| words.get_mut(at)).filter(is_past) {
+            *time = PUT_OFF_MILLIS.to_string().into_bytes();
+            self.keys.insert(words[1].clone());
         }
-        false
+    }
+
+    /// Deletes the keys that still have it.
+    fn end(self, target: &mut Target) -> Result<(), String> {
+        for key in self.keys {
+            if target.ask(&[b"PEXPIRETIME", &key])?
+                == resp::Value::Integer(PUT_OFF_MILLIS.cast_signed())
+            {
+                target.ask(&[b"DEL", &key])?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -286,13 +304,15 @@ fn import(file: &str, to: &str, database: u64) -> Result<Imported, String> {
                 imported.leave_out(format!("commands in database {}", selected.0));
                 Ok(())
             }
-            Item::Command(words) if overdue.follow(&words) => Ok(()),
-            Item::Command(words) => replay(&mut target, &mut imported, &words),
+            Item::Command(mut words) => {
+                overdue.rewrite(&mut words);
+                replay(&mut target, &mut imported, &words)
+            }
         }
     });
     let done = done.and_then(|done| {
-        overdue.keys.into_iter().try_for_each(|key| target.replay(&[b"DEL".to_vec(), key]))?;
         target.settle()?;
+        overdue.end(&mut target)?;
         Ok(done)
     });
     let refused = target.take_refused();
@@ -324,9 +344,10 @@ fn import_key(
     let (Entry { database: its, key, value, mut expires_at }, now) = (entry, overdue.now);
     if its == database
         && overdue.named.contains(&key)
-        && expires_at.take_if(|at| u128::from(*at) <= now).is_some()
+        && expires_at.is_some_and(|at| u128::from(at) <= now)
     {
         overdue.keys.insert(key.clone());
+        expires_at = Some(PUT_OFF_MILLIS);
     }
     let wall = WallTime::from_millis(u64::try_from(now).unwrap_or(u64::MAX));
     match value {

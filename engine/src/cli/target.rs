@@ -184,7 +184,8 @@ impl Target {
         written.map_err(|error| format!("{}: {error}", self.address))
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> Result<Value, String> {
+    /// Sends one request, while no other is under way.
+    pub(super) fn ask(&mut self, words: &[&[u8]]) -> Result<Value, String> {
         encode_command(&mut self.requests, words);
         self.write()?;
         self.requests.clear();

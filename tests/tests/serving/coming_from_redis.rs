@@ -126,11 +126,14 @@ fn commands_behind_a_dump_are_imported() {
     let session =
         |key| [format!("HSET {key} a 1"), format!("PEXPIREAT {key} 9"), format!("HSET {key} b 2")];
     let lines = [session("over"), session("kept")].concat();
-    let lines: Vec<&str> =
-        lines.iter().map(String::as_str).chain(["PEXPIREAT kept 4102444800000"]).collect();
+    let lines: Vec<&str> = lines
+        .iter()
+        .map(String::as_str)
+        .chain(["PEXPIREAT kept 4102444800000 GT", "SET n 0 PXAT 9", "INCR n"])
+        .collect();
     std::fs::write(&path, commands(&lines)).unwrap();
     import(&node, &path);
-    assert_eq!([client.say("EXISTS over"), client.say("HLEN kept")], ["0", "2"]);
+    assert_eq!([client.say("EXISTS over n"), client.say("HLEN kept")], ["0", "2"]);
     node.stop();
 }
 

@@ -518,7 +518,7 @@ impl Session {
             ReplyMode::Skip => self.client.reply_mode = ReplyMode::On,
             ReplyMode::On | ReplyMode::Off => {}
         }
-        if self.client.wants_close {
+        if self.client.wants_close && self.phase == Phase::Serving {
             self.phase = Phase::Finishing;
         }
     }
