@@ -148,7 +148,8 @@ KNOWN = {
         lambda it: any(str(a).startswith("WRONGTYPE") and is_refusal(b) for a, b in both_ways(it))
     ),
     "Valkey takes any word in the place of FIELDS.": (
-        lambda it: is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL|GETEX)", it.words[0]) and it.words[2] != "FIELDS"
+        lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
+        or is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL)", it.words[0]) and it.words[2] != "FIELDS"
     ),
     "HSETEX refuses a wrong time here even if its condition fails.": (
         lambda it: it.words[0] == "HSETEX" and is_refusal(it.ours) and it.theirs == 0
