@@ -151,6 +151,9 @@ KNOWN = {
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
         or is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL)", it.words[0]) and it.words[2] != "FIELDS"
     ),
+    "A cursor of HSCAN means something only to the server that has made it.": (
+        lambda it: it.words[0] == "HSCAN" and it.words[2] != "0" and type(it.ours) is type(it.theirs) is list
+    ),
     "HSETEX refuses a wrong time here even if its condition fails.": (
         lambda it: it.words[0] == "HSETEX" and is_refusal(it.ours) and it.theirs == 0
     ),
