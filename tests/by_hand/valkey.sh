@@ -5,6 +5,7 @@
 #   VALKEY=CHECKOUT tests/by_hand/valkey.sh [SUITE...]
 #
 # CHECKOUT is a clone of Valkey's repository; needs tclsh, and for 9.1 its programs in VALKEY_BIN_DIR.
+# unit/tracking needs CORES=1: it expects an invalidation before the reply to any later request of another connection.
 # GRIDKV names a program that is built already. In most suites each test runs by itself, so that one which stops in the
 # middle leaves the others alone: some ten minutes.
 set -euo pipefail
@@ -14,7 +15,9 @@ suites=("$@")
 # Their tests build on each other, or are made by loops.
 whole=(unit/type/hash unit/hashexpire unit/pubsub unit/pubsubshard unit/tracking)
 if [ ${#suites[@]} -eq 0 ]; then
-    suites=(unit/type/string unit/type/incr unit/bitops unit/bitfield unit/expire unit/keyspace unit/protocol unit/multi "${whole[@]}")
+    suites=(unit/type/string unit/type/incr unit/bitops unit/bitfield unit/expire unit/keyspace unit/protocol unit/multi)
+    suites+=("${whole[@]::4}")
+    [ "${CORES:-}" != 1 ] || suites+=(unit/tracking)
 fi
 port=${PORT:-7399}
 [ -n "${GRIDKV:-}" ] || cargo build --release -q
@@ -26,7 +29,7 @@ sed -i -E 's/ r config set (hash-max|notify-keyspace-events|tracking-table)/ lis
 sed -i '1s/ external:skip//' "$place/tests/unit/pubsubshard.tcl"
 grep -v '^#\|^$' tests/by_hand/valkey.skipped >"$place/skipped"
 "${GRIDKV:-${CARGO_TARGET_DIR:-target}/release/gridkv}" --listen "127.0.0.1:$port" --admin off --storage memory \
-    --debug-commands true --log error &
+    --debug-commands true --log error ${CORES:+--cores "$CORES"} &
 node=$!
 trap 'kill $node; rm -rf "$place"' EXIT
 sleep 1
