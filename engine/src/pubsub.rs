@@ -24,7 +24,7 @@ use crate::runtime::mailbox::{self, Port};
 /// Steps for comparing a channel with the pattern of a subscription; after them it does not match.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
 
-/// What was published.
+/// A published message. Its channel is the one it was sent on, not the pattern that has matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {

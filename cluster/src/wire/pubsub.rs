@@ -25,7 +25,7 @@ pub enum TopicKind {
     Changes,
 }
 
-/// What somebody subscribes to.
+/// A channel, a pattern or the changed keys, as a subscription names it. Equal names of different kinds are unrelated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct Topic {
     pub kind: TopicKind,

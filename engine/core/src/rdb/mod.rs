@@ -39,7 +39,7 @@ const CHECKSUM_VERSION_MIN: u16 = 5;
 const STRING_BYTES_MAX: u64 = 512 << 20;
 const TYPE_STRING: u8 = 0;
 const TYPE_HASH: u8 = 4;
-/// Of Valkey.
+/// A hash whose fields expire, in Valkey 9. Redis has another format under this number.
 const TYPE_EXPIRING_HASH: u8 = 22;
 /// An auxiliary field with the expiries of the next hash, 8 bytes for each field. The version of files that all servers
 /// load has no other place for them.

@@ -26,7 +26,7 @@ impl Shard {
     /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
     pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
         // A near cache needs the expiry, too.
-        if self.is_in_overlay(key.bytes) || self.changed.directory().is_tracked_here() {
+        if self.is_in_overlay(key.bytes) || self.changed.directory().is_tracked() {
             return self.read_any(key).map(|record| record.is_some());
         }
         if self.has_log {
