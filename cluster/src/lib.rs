@@ -37,6 +37,7 @@ pub mod member;
 pub mod model;
 pub mod mutation;
 pub mod probe;
+pub mod receipts;
 pub mod replication;
 pub mod state;
 #[cfg(feature = "membership")]

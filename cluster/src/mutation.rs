@@ -41,6 +41,9 @@ pub enum ValueType {
     String = 0,
     /// Fields with values: see [`Fields`](crate::hash::Fields).
     Hash = 1,
+    /// A value of another type, and behind it the answers of requests that must not be done twice: see
+    /// [`receipts`](crate::receipts). Only stores and replicas meet it.
+    WithReceipts = 2,
 }
 
 impl ValueType {
@@ -54,6 +57,7 @@ impl ValueType {
         match number {
             0 => Some(Self::String),
             1 => Some(Self::Hash),
+            2 => Some(Self::WithReceipts),
             _ => None,
         }
     }
@@ -64,6 +68,7 @@ impl ValueType {
         match self {
             Self::String => "string",
             Self::Hash => "hash",
+            Self::WithReceipts => "receipts",
         }
     }
 }
@@ -100,6 +105,14 @@ impl<'a> Mutation<'a> {
     #[must_use]
     pub const fn with_expiry(self, expires_at: Option<WallTime>) -> Self {
         Self { expires_at, ..self }
+    }
+
+    /// The same as clients see it.
+    #[must_use]
+    pub fn without_receipts(self) -> Self {
+        let Some(bytes) = self.value else { return self };
+        let (value_type, value, _) = crate::receipts::split(self.value_type, bytes);
+        Self { value: Some(value), value_type, ..self }
     }
 
     /// The number of the value's type, for formats; 0 without a value.

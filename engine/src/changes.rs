@@ -353,7 +353,7 @@ impl Changes {
                     Seen::Overrun { .. } => return Some(see(FollowedItem::Lagged(index))),
                     Seen::Cleared(_) => return Some(see(FollowedItem::Cleared(index))),
                     Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
-                        return Some(see(FollowedItem::Changed(it)));
+                        return Some(see(FollowedItem::Changed(it.without_receipts())));
                     }
                     _ => {}
                 }

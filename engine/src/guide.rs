@@ -11,6 +11,7 @@ macro_rules! links {
 [consistency]: crate::guide::consistency
 [levels]: crate::guide::consistency#levels
 [transactions]: crate::guide::consistency#transactions
+[once]: crate::guide::consistency#exactly-once
 [clocks]: crate::guide::clocks
 [limits]: crate::guide::consistency#what-is-not-promised
 [gossip]: crate::guide::gossip
@@ -34,6 +35,7 @@ macro_rules! links {
 [`Handle::with_consistency`]: crate::Handle::with_consistency
 [`Handle::compare_and_set`]: crate::Handle::compare_and_set
 [`Handle::hash`]: crate::Handle::hash
+[`Handle::once`]: crate::Handle::once
 [`Handle::publish`]: crate::Handle::publish
 [`Handle::subscribe`]: crate::Handle::subscribe
 [`Handle::run_on`]: crate::Handle::run_on

@@ -5,6 +5,7 @@
 //! the write may or may not take effect.
 
 pub(crate) mod hashes;
+pub(crate) mod once;
 mod reads;
 mod work;
 

@@ -167,6 +167,7 @@ pub use crate::config::{
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
 pub use crate::handle::hashes::HashHandle;
+pub use crate::handle::once::Once;
 pub use crate::health::{ClusterMember, Health, HealthVerdict};
 pub use crate::keyspaces::{Keyspace, KeyspaceEntries};
 pub use crate::local::{JoinHandle, Local};
@@ -178,7 +179,7 @@ pub use crate::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::value::ValueGuard;
 pub use crate::walk::{BlockingKeys, Entries, Keys, ScanPage};
-pub use gridkv_core::error::{Error, Outcome};
+pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, FieldMap, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, ShardHash,
     Update, Versioned,

@@ -50,7 +50,7 @@ pub mod pubsub;
 mod samples;
 
 /// The latest version of the protocol between nodes that this code speaks.
-pub const VERSION: u16 = 15;
+pub const VERSION: u16 = 16;
 
 /// The oldest one that it speaks.
 pub const VERSION_MIN: u16 = 12;
@@ -70,6 +70,9 @@ pub const VERSION_HASHES: u16 = 15;
 
 /// The first version whose nodes pass messages to subscribers: see [`pubsub`].
 pub const VERSION_PUBSUB: u16 = 15;
+
+/// The first version whose nodes keep [`receipts`](crate::receipts).
+pub const VERSION_RECEIPTS: u16 = 16;
 
 /// The bytes are malformed: the text says how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -39,9 +39,12 @@ pub enum Error {
     /// The key has a hash and the call is for strings, or the other way round. Not applied.
     #[error("the key holds another type of value")]
     WrongType,
-    /// A member of the cluster runs a version that cannot keep hashes. Not applied.
-    #[error("hashes need all members of the cluster to be upgraded")]
+    /// A member of the cluster runs a version that cannot keep hashes, or the answers of `once`. Not applied.
+    #[error("this needs all members of the cluster to be upgraded")]
     NotUpgraded,
+    /// A call with an id (`Handle::once`) is refused, for this reason. Not applied.
+    #[error("once: {0}")]
+    Once(OnceRefusal),
     /// A typed key or value could not be encoded or decoded, for this reason. Not applied.
     #[error("a key or value does not fit its type: {0}")]
     Codec(Box<str>),
@@ -150,6 +153,29 @@ pub enum Error {
     Interrupted,
 }
 
+/// The reason why a call with an id is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum OnceRefusal {
+    /// The key has the answer of another request under this id.
+    #[error("this id was used for another request")]
+    OtherRequest,
+    /// The key has the answer of a request with this id and a higher number. This one may have been done before that.
+    #[error("a later request of this sequence was done")]
+    Superseded,
+    /// The call would remove the key, so that nothing could keep its answer.
+    #[error("the request would remove the key, with which its answer is kept")]
+    RemovesKey,
+    /// The answer has more than 4 KiB.
+    #[error("the answer is longer than the 4096 bytes that are kept")]
+    AnswerTooLarge,
+    /// The key has 64 KiB of answers that must still be kept. Try again later, or use a sequence.
+    #[error(
+        "the key has too many recent answers: try again later, or number the requests of one id"
+    )]
+    Full,
+}
+
 /// The outcome of a write that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -176,6 +202,7 @@ impl Error {
             | Self::NotAnInteger
             | Self::WrongType
             | Self::NotUpgraded
+            | Self::Once(_)
             | Self::Codec(_)
             | Self::Keyspace(_)
             | Self::Overflow

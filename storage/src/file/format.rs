@@ -76,8 +76,8 @@ pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segme
 use crate::disk::{BLOCK_BYTES, Buffer};
 
 /// The format that this program writes and opens.
-pub(crate) const FORMAT: u32 = 4;
-/// The oldest format that is read. It lacks only the types of values, which its programs would take for damage.
+pub(crate) const FORMAT: u32 = 5;
+/// The oldest format that is read. Later ones only add types of values, which earlier programs would take for damage.
 pub(crate) const FORMAT_MIN: u32 = 3;
 /// Alignment of records, in bytes.
 pub(crate) const GRANULE_BYTES: usize = 8;

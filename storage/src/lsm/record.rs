@@ -280,8 +280,8 @@ pub(super) struct StoreState {
     pub(super) is_sweeping: bool,
 }
 
-/// Version of these bytes and of the records, and the oldest that is read. Since 3 a value has a type.
-const FORMAT: u64 = 3;
+/// Version of these bytes and of the records, and the oldest that is read. Since 3 a value has a type, since 4 it may have receipts.
+const FORMAT: u64 = 4;
 const FORMAT_MIN: u64 = 2;
 const FIELD_COUNT: usize = 14;
 

@@ -268,9 +268,14 @@ impl World {
         let node = operation.node;
         operation.invoked = self.now;
         let now = self.node_now(node);
-        let process = self.nodes[node].process.as_mut().expect("it runs");
         let key = key_of(operation.key);
         let index = self.ledger.operations.len();
+        let words = if operation.kind.is_change() {
+            self.request_of(index, &operation)
+        } else {
+            Vec::new()
+        };
+        let process = self.nodes[node].process.as_mut().expect("it runs");
         let (tag, level) = (index as u64, operation.level);
         let is_begun = match operation.kind {
             Kind::Read => {
@@ -288,7 +293,6 @@ impl World {
             }
             _ => {
                 let core = self.clients.rng.usize(..process.core_count());
-                let words = operation.words(&key);
                 let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
                 process.request(core, tag, &words, level)
             }
@@ -345,6 +349,9 @@ impl World {
 
     /// Handles the end of an operation.
     pub(super) fn on_ended(&mut self, index: usize) {
+        if self.repeat(index) {
+            return;
+        }
         self.await_ending(index);
         let operation = &self.ledger.operations[index];
         let (client, key, kind) = (operation.client, operation.key, operation.kind);

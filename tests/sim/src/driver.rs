@@ -18,10 +18,8 @@ use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};
 use gridkv_cluster::{
     Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
-use gridkv_core::acl::User;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{Command, key_transaction};
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
 use gridkv_core::forward;
@@ -33,7 +31,6 @@ use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
-use gridkv_core::transaction::Transaction;
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
@@ -352,13 +349,9 @@ impl Core {
     /// When it is not a command on one key.
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
-        let command = command_of(words[0], || None).expect("it is a command");
+        let command = command_of(words[0], || Some(words[1])).expect("it is a command");
         assert!(command.can_be_handed_over(words.len()), "it is about one key");
         let token = self.core.shards.token_key().token(words[command.key_of_part()]);
-        let wrapped = wrap(tag, command, words);
-        let wrapped: Vec<&[u8]> = wrapped.iter().map(Vec::as_slice).collect();
-        let (command, words) =
-            (command_of(wrapped[0], || Some(wrapped[1])).expect("a known command"), &wrapped);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let header = RequestHeader { command, protocol: Protocol::Resp3, token, level, writer: 0 };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
@@ -574,26 +567,6 @@ impl Core {
         let ended = ended.drain(..).map(|(tag, result)| Effect::Called { tag, result });
         self.effects.extend(ended);
     }
-}
-
-/// The words for a request. Some become a script or stand between MULTI and EXEC, which must make no difference.
-fn wrap(tag: u64, command: &'static Command, words: &[&[u8]]) -> Vec<Vec<u8>> {
-    let transaction = match tag % 8 {
-        0 => {
-            let mut multi = Transaction::of_multi();
-            multi.push(command, command, words);
-            multi
-        }
-        1 => {
-            let eval: [&[u8]; 4] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", words[1]];
-            Transaction::of(
-                command_of(eval[0], || None).expect("a known command"),
-                &[&eval, words].concat(),
-            )
-        }
-        _ => return words.iter().map(|word| word.to_vec()).collect(),
-    };
-    key_transaction::words_of(&transaction, words[1], &User::first(None))
 }
 
 fn replied(reply_slot: ReplySlot, part: Part, bytes: Vec<u8>) -> Effect {

@@ -1,6 +1,6 @@
 //! Operations of clients, and their results.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use gridkv_cluster::hash::Fields;
@@ -281,6 +281,7 @@ impl Operation {
 /// A value as properties see it. In a hash each client counts in a field of its own, and the value is their sum: so a
 /// change that loses another client's field is a lost increment.
 pub(super) fn shown(value_type: ValueType, value: &[u8]) -> Vec<u8> {
+    let (value_type, value, _) = gridkv_cluster::receipts::split(value_type, value);
     if value_type == ValueType::String {
         return value.to_vec();
     }
@@ -303,6 +304,8 @@ pub(super) struct Ledger {
     pub(super) operations: Vec<Operation>,
     /// Numbers of the operations under way.
     pub(super) pending: BTreeSet<usize>,
+    /// How often operations were sent again.
+    pub(super) repeats: BTreeMap<usize, u8>,
 }
 
 impl Ledger {

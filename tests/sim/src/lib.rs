@@ -58,6 +58,7 @@ pub mod options;
 mod process;
 pub mod properties;
 pub mod report;
+mod requests;
 mod rest;
 mod roll_back;
 mod rot;

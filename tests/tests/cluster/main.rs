@@ -17,6 +17,7 @@ mod forming;
 mod hashes;
 mod messages;
 mod moves;
+mod once;
 mod readiness;
 mod reference;
 mod refusals;

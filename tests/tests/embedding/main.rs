@@ -9,6 +9,7 @@ mod hashes;
 mod keyspaces;
 mod local_core;
 mod on_cores;
+mod once;
 mod ranges;
 mod resharding;
 mod several_keys;

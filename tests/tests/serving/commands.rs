@@ -10,7 +10,8 @@ use gridkv_tests::redis::Redis;
 use gridkv_tests::script::{Mark, Scenario, Step, parse, render};
 use gridkv_tests::until;
 
-const TABLES: [(&str, &str); 9] = [
+const TABLES: [(&str, &str); 10] = [
+    ("once.txt", include_str!("../../tables/once.txt")),
     ("hashes.txt", include_str!("../../tables/hashes.txt")),
     ("strings.txt", include_str!("../../tables/strings.txt")),
     ("keys.txt", include_str!("../../tables/keys.txt")),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use gridkv_cluster::replication::Why;
 
-use crate::error::Error;
+use crate::error::{Error, OnceRefusal};
 
 /// The reason why a command fails. Its text is the same as in Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,6 +83,7 @@ impl fmt::Display for Failure {
             Self::Store(error @ (Error::NotApplied { .. } | Error::TopologyRefused { .. })) => {
                 write!(f, "NOQUORUM {error}")
             }
+            Self::Store(error @ Error::Once(OnceRefusal::Full)) => write!(f, "TRYAGAIN {error}"),
             Self::Store(Error::Interrupted) => {
                 f.write_str("UNKNOWN the core stopped while the command was under way")
             }

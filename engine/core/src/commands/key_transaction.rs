@@ -1,4 +1,5 @@
-//! A transaction on one key as a command on that key, so that its replicas can agree on it as one change.
+//! A transaction on one key as a command on that key, so that its replicas can agree on it as one change, or so
+//! that it takes effect once.
 
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use super::{Command, KeyCall, text};
 use crate::acl::User;
 use crate::error::Error;
 use crate::pubsub::published;
+use crate::resp::Protocol;
+use crate::shard::{RequestId, Shard};
 use crate::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -21,9 +24,18 @@ const TIME_MAX: Duration = Duration::from_millis(50);
 /// Comes before the user whose rights the scripts of a transaction have.
 const RIGHTS: &[u8] = b"rights";
 
-/// Encodes a transaction on one key as a command on the key: `GRIDKV BLOCK key version multi | one [rights USER RULES]`,
-/// then each request after the number of its words; or 0 and its reply, if that is known.
-pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
+/// Comes before the id and the number of a transaction that takes effect once.
+const ONCE: &[u8] = b"once";
+
+/// Encodes a transaction on one key as a command on the key:
+/// `GRIDKV BLOCK key version multi | one [once ID SEQUENCE] [rights USER RULES]`, then each request after the number of
+/// its words; or 0 and its reply, if that is known.
+pub fn words_of(
+    block: &Transaction,
+    key: &[u8],
+    user: &User,
+    once: Option<(&[u8], u64)>,
+) -> Vec<Vec<u8>> {
     let version = match block.watches.first() {
         None => "any".to_owned(),
         Some(Watch { version: None, .. }) => "none".to_owned(),
@@ -35,6 +47,9 @@ pub fn words_of(block: &Transaction, key: &[u8], user: &User) -> Vec<Vec<u8>> {
     let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
     let mut words: Vec<Vec<u8>> = first.into();
     words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
+    if let Some((id, sequence)) = once {
+        words.extend([ONCE.to_vec(), id.to_vec(), sequence.to_string().into_bytes()]);
+    }
     if block.has_scripts() && !user.has_all_rights() {
         // A node that does not know this word refuses the transaction.
         words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
@@ -74,9 +89,23 @@ fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     user.map(Some).map_err(|_| Failure::Syntax)
 }
 
-/// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key.
+/// Parses the number of a request among those with one id.
+///
+/// # Errors
+///
+/// [`Failure::NotAnInteger`].
+pub fn parse_sequence(word: &[u8]) -> Result<u64> {
+    u64::try_from(super::integer(word)?).map_err(|_| Failure::NotAnInteger)
+}
+
+/// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key, and by a client's
+/// session for `GRIDKV ONCE`.
 pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
-    if !call.shard.is_dry_run() {
+    let (once, mut words) = match &call.arguments[5..] {
+        [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
+        words => (None, words),
+    };
+    if !call.shard.is_dry_run() && once.is_none() {
         return Err(Failure::text("ERR this is asked by nodes of a cluster"));
     }
     if let Some(expected) = parse_watched(call.arguments[3])?
@@ -85,15 +114,41 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
         call.reply.null_array();
         return Ok(());
     }
-    let mut words = &call.arguments[5..];
     let user = take_user(&mut words)?;
     let requests = parse_requests(call.key.bytes, words)?;
     let protocol = call.reply.protocol();
     if call.arguments[4] == b"multi" {
         call.reply.array(requests.len());
     }
-    let scope = &mut TransactionScope::shard(call.shard)
-        .with_rights_of(user.as_ref().map(|user| -> &dyn Rights { user }));
+    let (out, mut messages) = (call.reply.buffer(), Vec::new());
+    let mut run = |shard: &mut Shard, out: &mut Vec<u8>| {
+        run_requests(shard, &requests, user.as_ref(), protocol, out).map(|it| messages = it)
+    };
+    if let Some((id, sequence)) = once {
+        // A client could not read the answer to one of the other protocol.
+        let version: &[u8] = if protocol == Protocol::Resp2 { b"2" } else { b"3" };
+        let id = RequestId::new(id, sequence, &[&[version], words].concat());
+        out.extend(call.shard.once(call.key, id, |shard| {
+            let mut answer = Vec::new();
+            run(shard, &mut answer).map(|()| answer)
+        })?);
+    } else {
+        run(call.shard, out)?;
+    }
+    published::attach(out, &messages);
+    Ok(())
+}
+
+/// Appends the replies to `out`, and returns the entries of the messages that were published.
+fn run_requests(
+    shard: &mut Shard,
+    requests: &[QueuedRequest<'_>],
+    user: Option<&User>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<Vec<u8>> {
+    let mut scope =
+        TransactionScope::shard(shard).with_rights_of(user.map(|user| -> &dyn Rights { user }));
     let deadline = scope.effort().clock().monotonic() + TIME_MAX;
     for request in requests {
         if scope.effort().clock().monotonic() > deadline {
@@ -101,14 +156,13 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
             return Err(Failure::text(text));
         }
         match request {
-            QueuedRequest::Replied(reply) => call.reply.buffer().extend_from_slice(reply),
+            QueuedRequest::Replied(reply) => out.extend_from_slice(reply),
             QueuedRequest::Run(command, words) => {
-                run_request(command, words, scope, protocol, call.reply.buffer())?;
+                run_request(command, words, &mut scope, protocol, out)?;
             }
         }
     }
-    published::attach(call.reply.buffer(), &scope.published);
-    Ok(())
+    Ok(scope.published)
 }
 
 enum QueuedRequest<'w> {

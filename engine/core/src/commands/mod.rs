@@ -100,6 +100,8 @@ pub enum Run {
     Digest,
     /// Runs the command after the first three words at another level.
     With,
+    /// Runs the command after an id, unless its key has the answer for that id.
+    Once,
     /// The first word of subcommands. On its own it only describes them.
     Container,
 }

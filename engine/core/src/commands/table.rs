@@ -38,6 +38,7 @@ const SECRET_STRANGER: Flags =
 const SECRET_ADMIN: Flags =
     &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
 const SECRET_CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
+const SECRET_WRITE: Flags = &[Flag::Write, Flag::NoScript, Flag::Secret];
 const SECRET_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Secret];
 
 /// A row of the table, with its columns in order.
@@ -298,6 +299,8 @@ pub static ALL: &[Command] = &[
         "Sets how many replicas the connection's commands wait for.")),
     command(("gridkv|hotkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Returns the keys that are asked for most.")),
+    command(("gridkv|once", -5, (0, 0, 0), SECRET_WRITE, "server", "1.0.0", Run::Once,
+        "Runs a command on one key, or repeats the answer that it had under this id.")),
     command(("gridkv|scope", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
         "Sets which keys the connection's SCAN, KEYS and DBSIZE treat.")),
     command(("gridkv|snapshot", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,

@@ -98,6 +98,7 @@ impl ChangedKeys {
         Entry::Changed { key, writer }.push(&mut self.written.borrow_mut());
         // This client may keep what it has written, without a read.
         if let StoreEvent::Applied(_, mutation) = event
+            && let mutation = mutation.without_receipts()
             && let Some(value) = mutation.value.filter(|_| writer != 0)
         {
             let hash = (mutation.value_type == ValueType::Hash).then_some(value);

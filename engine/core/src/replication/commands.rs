@@ -28,6 +28,7 @@ use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::reply_to::{Part, ReplyTo};
 use crate::request::Request;
+use crate::shard::KEY_BYTES_MAX;
 use crate::shard::dry_run::{DryRun, Effect};
 use crate::shards::Shards;
 
@@ -177,6 +178,12 @@ impl Replication {
         {
             // It has waited here, or was with another node.
             return self.refuse_command(link, id);
+        }
+        let bytes = runner.key().len();
+        if bytes > KEY_BYTES_MAX {
+            // No store has such a key, and no message could name the longest that a client may send.
+            let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
+            return self.finish(runner, Err(error), Version::ZERO);
         }
         let token = runner.token();
         let version = self.coordinator.clock_mut().peek(now.wall);

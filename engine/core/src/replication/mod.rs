@@ -48,7 +48,6 @@ use gridkv_cluster::replication::{
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
-use gridkv_cluster::wire::VERSION_HASHES;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::{
     HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,
@@ -353,8 +352,7 @@ impl Replication {
         let (cleared, collected) =
             (state.topology.cleared(), state.topology.collection.collected());
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
-        let takes_hashes = state.topology.version >= VERSION_HASHES;
-        shards.iter_mut().for_each(|shard| shard.set_takes_hashes(takes_hashes));
+        shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
         self.state = Some(state);
         shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);

@@ -61,17 +61,26 @@ impl DryRun {
             self.effect = Effect::WantsRecord;
             return Err(Error::Busy);
         }
+        Ok(self.record())
+    }
+
+    /// The record, if it is known and has a value.
+    pub(super) fn record(&self) -> Option<Record<'_>> {
         let mutation = match (&self.effect, &self.known) {
             (Effect::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
             (_, Some(Some(record))) => mutation::access(record).expect("a local archive is valid"),
-            (_, Some(None) | None) => return Ok(None),
+            (_, Some(None) | None) => return None,
         };
-        Ok(Record::of(&mutation))
+        Record::of(&mutation)
+    }
+
+    pub(super) const fn has_written(&self) -> bool {
+        matches!(self.effect, Effect::Wrote(_))
     }
 
     /// Whether the key's record is known.
     const fn is_known(&self) -> bool {
-        self.known.is_some() || matches!(self.effect, Effect::Wrote(_))
+        self.known.is_some() || self.has_written()
     }
 
     /// Keeps a write. Returns whether it replaces a value, where that is known.
@@ -140,7 +149,12 @@ impl Shard {
             Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("the shard has an overlay"),
         };
-        let showing = Showing { effort: &self.effort, changed: &self.changed, now: self.now };
+        let showing = Showing {
+            effort: &self.effort,
+            changed: &self.changed,
+            has_met_receipts: &self.has_met_receipts,
+            now: self.now,
+        };
         Ok(record.map(|record| showing.show(key, record)))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use gridkv_cluster::hash::{Edit, Field, Fields, Splice};
+use gridkv_cluster::wire::VERSION_HASHES;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
@@ -93,18 +94,8 @@ impl Shard {
     /// The fields of a key; none without a value. Counts as a use of the key.
     #[inline]
     pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>, Error> {
-        self.check_takes_hashes()?;
+        self.check_protocol(VERSION_HASHES)?;
         fields_of(self.read_any(key)?)
-    }
-
-    /// Asked before a record is read, too: a change would else be handed to a node that does not know its command.
-    #[inline]
-    pub(super) const fn check_takes_hashes(&self) -> Result<(), Error> {
-        if self.takes_hashes { Ok(()) } else { Err(Error::NotUpgraded) }
-    }
-
-    pub(crate) const fn set_takes_hashes(&mut self, takes_hashes: bool) {
-        self.takes_hashes = takes_hashes;
     }
 
     /// Applies edits as one write, or writes nothing if they find nothing to remove. A hash without fields is deleted.
@@ -114,7 +105,7 @@ impl Shard {
         key: Key<'_>,
         edits: &mut Edits<'_>,
     ) -> Result<usize, Error> {
-        self.check_takes_hashes()?;
+        self.check_protocol(VERSION_HASHES)?;
         if let [edit] = edits[..]
             && self.overlay.is_none()
             && !self.has_log
@@ -138,7 +129,7 @@ impl Shard {
     /// Edits the value where it lies. Returns false if the store needs a new one.
     fn splice(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
         let value_len = splice.value_len();
-        if value_len > self.value_bytes_max {
+        if value_len > self.value_bytes_max || self.with_receipts(key).is_some() {
             return false;
         }
         if value_len > SMALL_VALUE_BYTES {
@@ -203,7 +194,7 @@ impl Shard {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
-        self.check_takes_hashes()?;
+        self.check_protocol(VERSION_HASHES)?;
         let fields = Fields::of(value);
         let of_record = fields.record_expiry(expires_at);
         // In a cluster the coordinator judges the expiry.

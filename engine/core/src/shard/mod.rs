@@ -19,6 +19,7 @@
 pub(crate) mod dry_run;
 mod hashes;
 mod lacks;
+mod once;
 pub mod overlay;
 mod records;
 pub(crate) mod replica;
@@ -27,7 +28,7 @@ mod store;
 mod update;
 mod views;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -44,6 +45,7 @@ use smallvec::SmallVec;
 
 pub use self::hashes::{FieldMap, ShardHash};
 use self::lacks::Lacks;
+pub use self::once::RequestId;
 pub use self::update::{Current, Update};
 use crate::account::Effort;
 use crate::error::Error;
@@ -214,8 +216,10 @@ pub struct Shard {
     /// Length of the longest value that any shard of the node was ever given, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
-    /// False while other members of the cluster could not keep them.
-    takes_hashes: bool,
+    /// The version of the protocol that all members of the cluster speak: it says which values they can keep.
+    protocol: u16,
+    /// True once a read has found receipts. Until then no write has to look for those that it must carry along.
+    has_met_receipts: Cell<bool>,
     changed: Rc<ChangedKeys>,
     rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
@@ -300,7 +304,8 @@ impl Shard {
             count,
             rng: fastrand::Rng::with_seed(token_key.token(&index.to_le_bytes()).0),
             token_key,
-            takes_hashes: true,
+            protocol: gridkv_cluster::wire::VERSION,
+            has_met_receipts: Cell::new(false),
             changed,
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,

@@ -1,7 +1,9 @@
-//! The records of keys as commands see them: of one type or of any, and with the expiry of the key itself.
+//! The records of keys as commands see them: of one type or of any, without receipts, and with the expiry of the key itself.
+
+use std::cell::Cell;
 
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ValueType, WallTime};
+use gridkv_cluster::{ValueType, WallTime, receipts};
 use gridkv_storage::{Lookup, Record};
 
 use super::{Key, Shard};
@@ -23,6 +25,7 @@ pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_
 pub(super) struct Showing<'a> {
     pub(super) effort: &'a Effort,
     pub(super) changed: &'a ChangedKeys,
+    pub(super) has_met_receipts: &'a Cell<bool>,
     pub(super) now: WallTime,
 }
 
@@ -30,7 +33,12 @@ impl Showing<'_> {
     #[inline(always)]
     pub(super) fn show<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
         self.effort.add(record.value.len());
-        if record.value_type == ValueType::Hash || record.expires_at.is_some() {
+        if record.value_type != ValueType::String || record.expires_at.is_some() {
+            if record.value_type == ValueType::WithReceipts {
+                self.has_met_receipts.set(true);
+                (record.value_type, record.value, _) =
+                    receipts::split(record.value_type, record.value);
+            }
             record.expires_at = self.key_expiry(key, record);
         }
         record
@@ -93,8 +101,13 @@ impl Shard {
             store.peek(key.token, key.bytes, now)
         } {
             Lookup::Found(record) => Ok(Some(
-                Showing { effort: &self.effort, changed: &self.changed, now }
-                    .show(key.bytes, record),
+                Showing {
+                    effort: &self.effort,
+                    changed: &self.changed,
+                    has_met_receipts: &self.has_met_receipts,
+                    now,
+                }
+                .show(key.bytes, record),
             )),
             Lookup::Absent => Ok(None),
             Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
@@ -113,6 +126,17 @@ impl Shard {
             ValueType::Hash => self.write_hash(key, value, expires_at),
             _ => self.write(key, value, expires_at),
         }
+    }
+
+    /// Refuses what needs this version of the protocol, while a member speaks an earlier one. Asked before a record is
+    /// read, too: a change would else be handed to a node that does not know its command.
+    #[inline]
+    pub(super) const fn check_protocol(&self, needed: u16) -> Result<(), Error> {
+        if self.protocol >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
+    }
+
+    pub(crate) const fn set_protocol(&mut self, version: u16) {
+        self.protocol = version;
     }
 
     /// Random numbers for one command.

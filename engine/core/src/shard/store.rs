@@ -72,21 +72,29 @@ impl Shard {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool, Error> {
+        let version = Version::ZERO;
+        let mutation =
+            Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
+        if self.has_met_receipts.get() {
+            return self.write_with_receipts(key, mutation);
+        }
+        self.write_bytes(key, mutation)
+    }
+
+    /// Writes a value as it is to be kept.
+    #[inline]
+    pub(super) fn write_bytes(
+        &mut self,
+        key: Key<'_>,
+        mutation: Mutation<'_>,
+    ) -> Result<bool, Error> {
+        let value = mutation.value.unwrap_or_default();
         self.effort.add(value.len());
         self.check_sizes(key, value)?;
         if value.len() > SMALL_VALUE_BYTES {
             self.longest_value.fetch_max(value.len(), Ordering::Relaxed);
         }
-        self.apply(
-            key.token,
-            Mutation {
-                key: key.bytes,
-                value: Some(value),
-                value_type,
-                version: Version::ZERO,
-                expires_at,
-            },
-        )
+        self.apply(key.token, mutation)
     }
 
     /// Writes a value, or deletes the key if its expiry has passed already.

@@ -283,7 +283,7 @@ impl WantedKey {
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
         let key = Key { bytes: &self.found.key, token: self.found.token };
         self.found.record = if self.needs_value {
-            shard.read_any(key)?.map(Versioned::from)
+            shard.copy_record(key)?
         } else {
             if access == Access::Read {
                 shard.uses(key)?;

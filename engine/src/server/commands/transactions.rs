@@ -167,8 +167,8 @@ async fn versions_of(
 
 /// Whether a client may queue the command.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
-    !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot" | "gridkv|with")
-        && !matches!(command.run, Run::Subscribe { .. })
+    !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot")
+        && !matches!(command.run, Run::Subscribe { .. } | Run::With | Run::Once)
         // A transaction has one user, one protocol and one reply.
         && !matches!(command.name, "auth" | "hello" | "client|reply")
 }

@@ -12,6 +12,7 @@
 //! - Invalid requests end the connection, after an error with the reason.
 
 mod client;
+mod once;
 mod reads;
 mod refusals;
 mod run;

@@ -16,7 +16,7 @@ impl Session {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
             return Some(Failure::text("NOAUTH Authentication required."));
         }
-        let has_keys = command.keys.first > 0 || matches!(command.run, Run::With);
+        let has_keys = command.keys.first > 0 || matches!(command.run, Run::With | Run::Once);
         if !has_keys && word_count > WORD_COUNT_MAX {
             let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} words");
             return Some(Failure::text(text));

@@ -88,6 +88,7 @@ impl Session {
             }
             Run::Exec => self.exec(state),
             Run::With => self.run_with(state, arguments),
+            Run::Once => self.run_once(state, arguments),
             Run::Subscribe { begins: true, kind } => {
                 self.subscribe(state, command, kind, arguments);
             }

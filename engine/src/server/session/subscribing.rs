@@ -150,6 +150,9 @@ impl Session {
             }
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
+            None if matches!(command.run, Run::Once) => {
+                self.parse_once(words).into_iter().for_each(|(_, inner, words)| note(inner, words));
+            }
             None => note(command, words),
             Some(queued) if matches!(command.run, Run::Exec) => {
                 (0..queued.request_count())
@@ -158,7 +161,7 @@ impl Session {
             Some(_) => {}
         }
         // The end of a transaction may let the writes of others run.
-        let is_own = matches!(command.run, Run::Key(_) | Run::Each(_));
+        let is_own = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Once);
         state.core.shards.changed().set_writer(if is_own { header.writer } else { 0 });
         self.admit(state, header, command, words, request_bytes);
         state.core.shards.changed().set_writer(0);

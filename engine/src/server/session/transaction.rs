@@ -307,7 +307,7 @@ impl Session {
     /// Runs a transaction on one key as one change of the key.
     fn run_as_change(&mut self, state: &mut CoreState, mut transaction: Transaction, key: &[u8]) {
         self.run_keyless(state, &mut transaction);
-        let words = words_of(&transaction, key, &self.client.user);
+        let words = words_of(&transaction, key, &self.client.user, None);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
         let command =
             command_of(b"gridkv", || Some(b"block")).expect("the command is in the table");

@@ -377,7 +377,7 @@ fn file_of_another_format_is_refused() {
     [0, BLOCK_BYTES as u64]
         .into_iter()
         .for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
-    let expected = "has format 9; this program reads 3 to 4: use the program that wrote it";
+    let expected = "has format 9; this program reads 3 to 5: use the program that wrote it";
     assert_eq!(refusal(&disk), format!("{} {expected}", name(file)));
 }
 

@@ -1,0 +1,142 @@
+//! Receipts: the answers of requests that must take effect once, kept behind the value that they have written.
+//!
+//! ```text
+//!  | value | receipts ... | their length 4 | type of the value 1 |
+//!
+//!  receipt:  | id 16 | sequence 8 | request 8 | until 8 | length 2 | answer |
+//! ```
+//!
+//! A record of [`ValueType::WithReceipts`] has these bytes. Integers are little-endian; a time is in milliseconds since
+//! 1970. Since a receipt and its write are one record, no crash, replica or backup has one without the other (Lee et
+//! al., "Implementing Linearizability at Large Scale and Low Latency", 2015).
+//!
+//! # Invariants
+//!
+//! - Any bytes can be read, in bounded time: what is not of this form is a string without receipts.
+
+use crate::mutation::ValueType;
+use crate::time::WallTime;
+
+/// Most bytes of all receipts of a record. Each write of it copies them.
+pub const BYTES_MAX: usize = 64 << 10;
+
+/// Longest answer, in bytes.
+pub const ANSWER_BYTES_MAX: usize = 4 << 10;
+
+/// The answer of a request, and how to know a repeat of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt<'a> {
+    /// Hash of the id that the client has chosen.
+    pub id: u128,
+    /// The number of the request among those with this id.
+    pub sequence: u64,
+    /// Hash of the request.
+    pub request: u64,
+    /// From this time on a write may leave it out.
+    pub until: WallTime,
+    /// At most [`ANSWER_BYTES_MAX`] bytes.
+    pub answer: &'a [u8],
+}
+
+/// The receipts of a record, the oldest first, read in place. The default has none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Receipts<'a>(&'a [u8]);
+
+impl<'a> Iterator for Receipts<'a> {
+    type Item = Receipt<'a>;
+
+    fn next(&mut self) -> Option<Receipt<'a>> {
+        let (id, rest) = self.0.split_first_chunk()?;
+        let (sequence, rest) = rest.split_first_chunk()?;
+        let (request, rest) = rest.split_first_chunk()?;
+        let (until, rest) = rest.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (answer, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+        self.0 = rest;
+        Some(Receipt {
+            id: u128::from_le_bytes(*id),
+            sequence: u64::from_le_bytes(*sequence),
+            request: u64::from_le_bytes(*request),
+            until: WallTime::from_millis(u64::from_le_bytes(*until).min(WallTime::MAX.as_millis())),
+            answer,
+        })
+    }
+}
+
+/// The type and the bytes of a record's value as commands see them, and its receipts.
+#[must_use]
+pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts<'_>) {
+    if value_type != ValueType::WithReceipts {
+        return (value_type, bytes, Receipts::default());
+    }
+    let parse = || {
+        let (number, rest) = bytes.split_last()?;
+        let own_type = ValueType::of_number((*number).into()).filter(|it| *it != value_type)?;
+        let (rest, len) = rest.split_last_chunk()?;
+        let len = usize::try_from(u32::from_le_bytes(*len)).ok().filter(|it| *it <= BYTES_MAX)?;
+        let (value, receipts) = rest.split_at(rest.len().checked_sub(len)?);
+        Some((own_type, value, Receipts(receipts)))
+    };
+    parse().unwrap_or((ValueType::String, bytes, Receipts(&[])))
+}
+
+/// The type and the bytes of a record with this value and these receipts; `None` if they have more than [`BYTES_MAX`].
+///
+/// # Panics
+///
+/// When an answer is longer than [`ANSWER_BYTES_MAX`].
+#[must_use]
+pub fn join<'a>(
+    value_type: ValueType,
+    value: &[u8],
+    receipts: impl Iterator<Item = Receipt<'a>>,
+) -> Option<(ValueType, Vec<u8>)> {
+    let mut bytes = value.to_vec();
+    for Receipt { id, sequence, request, until, answer } in receipts {
+        let len = u16::try_from(answer.len()).expect("an answer is short");
+        bytes.extend(id.to_le_bytes());
+        bytes.extend([sequence, request, until.as_millis()].map(u64::to_le_bytes).as_flattened());
+        bytes.extend(len.to_le_bytes());
+        bytes.extend_from_slice(answer);
+    }
+    let len = Some(bytes.len() - value.len()).filter(|it| *it <= BYTES_MAX)?;
+    if len == 0 {
+        return Some((value_type, bytes));
+    }
+    bytes.extend(u32::try_from(len).ok()?.to_le_bytes());
+    bytes.push(value_type as u8);
+    Some((ValueType::WithReceipts, bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn split_gives_back_what_was_joined(value: Vec<u8>, all: Vec<(u128, u64, u64, u32, Vec<u8>)>) {
+            let receipts = all.iter().map(|(id, sequence, request, until, answer)| Receipt {
+                id: *id,
+                sequence: *sequence,
+                request: *request,
+                until: WallTime::from_millis((*until).into()),
+                answer,
+            });
+            let (kept_type, bytes) = join(ValueType::Hash, &value, receipts.clone()).unwrap();
+            prop_assert_eq!(kept_type == ValueType::Hash, all.is_empty());
+            let (found_type, found, found_receipts) = split(kept_type, &bytes);
+            prop_assert_eq!((found_type, found), (ValueType::Hash, &value[..]));
+            prop_assert!(found_receipts.eq(receipts));
+        }
+
+        #[test]
+        fn any_bytes_are_a_plain_value(front: Vec<u8>, len in 0_u32..200, number in 0_u8..4) {
+            let bytes = [&front[..], &len.to_le_bytes(), &[number]].concat();
+            let (found_type, found, receipts) = split(ValueType::WithReceipts, &bytes);
+            prop_assert!(found_type != ValueType::WithReceipts && bytes.starts_with(found));
+            prop_assert!(receipts.count() <= front.len());
+        }
+    }
+}

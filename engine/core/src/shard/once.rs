@@ -1,0 +1,153 @@
+//! Requests that take effect once, however often they come: a write keeps its answer as one of the
+//! [`receipts`] of its record, and later writes carry them along.
+//!
+//! # Invariants
+//!
+//! - A receipt is dropped only with the value (by a deletion, an expiry, or a write that does not read), for a later one
+//!   of its sequence, or after [`KEPT_FOR`]. Where there is no room, the new request is refused.
+
+use std::time::Duration;
+
+use gridkv_cluster::receipts::{self, ANSWER_BYTES_MAX, Receipt, Receipts};
+use gridkv_cluster::wire::VERSION_RECEIPTS;
+use gridkv_cluster::{Mutation, ValueType};
+use gridkv_storage::{Lookup, Record};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+use super::{Key, Overlay, Shard, Versioned};
+use crate::error::{Error, OnceRefusal};
+
+/// The least time for which an answer is kept: redis-py 8 gives up after eleven tries of five seconds and their pauses.
+const KEPT_FOR: Duration = Duration::from_secs(120);
+
+/// How a request is known when it comes again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestId {
+    id: u128,
+    sequence: u64,
+    request: u64,
+}
+
+impl RequestId {
+    /// For the request with these words, which is number `sequence` of those with this `id`.
+    #[must_use]
+    pub fn new(id: &[u8], sequence: u64, words: &[&[u8]]) -> Self {
+        let mut request = Xxh3::new();
+        for word in words {
+            request.update(&(word.len() as u64).to_le_bytes());
+            request.update(word);
+        }
+        Self { id: xxh3_128(id), sequence, request: request.digest() }
+    }
+}
+
+fn receipts_of(record: Option<Record<'_>>) -> Receipts<'_> {
+    record.map(|it| receipts::split(it.value_type, it.value).2).unwrap_or_default()
+}
+
+#[doc(hidden)] // For drivers: no part of the embedded API.
+impl Shard {
+    /// Runs `work`, which may write `key` and returns its answer, unless the key has the answer of an earlier run. Work
+    /// that writes nothing leaves no receipt.
+    ///
+    /// # Errors
+    ///
+    /// Those of `work`, [`Error::Once`], [`Error::NotUpgraded`], and as [`Shard::set`]. Nothing was written.
+    pub fn once<E: From<Error>>(
+        &mut self,
+        key: Key<'_>,
+        id: RequestId,
+        work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
+    ) -> Result<Vec<u8>, E> {
+        self.check_protocol(VERSION_RECEIPTS)?;
+        self.look(key)?;
+        match receipts_of(self.kept(key)).find(|it| it.id == id.id) {
+            Some(it) if it.sequence > id.sequence => return refuse(OnceRefusal::Superseded),
+            Some(it) if it.sequence < id.sequence => {}
+            Some(it) if it.request != id.request => return refuse(OnceRefusal::OtherRequest),
+            Some(it) => return Ok(it.answer.to_vec()),
+            None => {}
+        }
+        self.transaction(|shard| {
+            let answer = work(shard)?;
+            if shard.has_written(key.bytes) {
+                shard.add_receipt(key, id, &answer)?;
+            }
+            Ok(answer)
+        })
+    }
+
+    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, answer: &[u8]) -> Result<(), Error> {
+        let Some(record) = self.kept(key) else { return refuse(OnceRefusal::RemovesKey) };
+        if answer.len() > ANSWER_BYTES_MAX {
+            return refuse(OnceRefusal::AnswerTooLarge);
+        }
+        let RequestId { id, sequence, request } = id;
+        let new = Receipt { id, sequence, request, until: self.now + KEPT_FOR, answer };
+        let (value_type, value, known) = receipts::split(record.value_type, record.value);
+        let all = known.filter(|it| it.id != id).chain([new]);
+        let Some((value_type, value)) = receipts::join(value_type, value, all) else {
+            return refuse(OnceRefusal::Full);
+        };
+        let mutation = Mutation {
+            value: Some(&value),
+            value_type,
+            ..Mutation::new(key.bytes, None, record.version)
+        };
+        self.write_bytes(key, mutation.with_expiry(record.expires_at)).map(drop)
+    }
+
+    /// Writes a value with those receipts of the present one that are still needed.
+    #[cold]
+    pub(super) fn write_with_receipts(
+        &mut self,
+        key: Key<'_>,
+        mutation: Mutation<'_>,
+    ) -> Result<bool, Error> {
+        let mut needed = receipts_of(self.kept(key)).filter(|it| it.until > self.now).peekable();
+        if needed.peek().is_none() {
+            return self.write_bytes(key, mutation);
+        }
+        let (value_type, value) =
+            receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), needed)
+                .expect("a part of a record's receipts fits");
+        self.write_bytes(key, Mutation { value: Some(&value), value_type, ..mutation })
+    }
+
+    /// A copy of the record of `key` for a transaction, which has to write the receipts again. Counts as a use.
+    pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>, Error> {
+        let shown = self.read_any(key)?.map(Versioned::from);
+        Ok(self.with_receipts(key).map(Versioned::from).or(shown))
+    }
+
+    /// The record of a key that was just read, if it has receipts.
+    #[inline]
+    pub(super) fn with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
+        let kept = self.has_met_receipts.get().then(|| self.kept(key))?;
+        kept.filter(|record| record.value_type == ValueType::WithReceipts)
+    }
+
+    /// The record as it is kept, if that is known without a disk or another node: as it is after a read.
+    fn kept(&self, key: Key<'_>) -> Option<Record<'_>> {
+        match &self.overlay {
+            Some(Overlay::DryRun(dry_run)) => dry_run.record(),
+            Some(Overlay::WriteSet(writes)) if writes.has(key.bytes) => writes.read(key.bytes),
+            _ => match self.replicated.store().peek(key.token, key.bytes, self.now) {
+                Lookup::Found(record) => Some(record),
+                Lookup::Absent | Lookup::OnDisk | Lookup::Unknown => None,
+            },
+        }
+    }
+
+    fn has_written(&self, key: &[u8]) -> bool {
+        match &self.overlay {
+            Some(Overlay::DryRun(dry_run)) => dry_run.has_written(),
+            Some(Overlay::WriteSet(writes)) => writes.has(key),
+            None => false,
+        }
+    }
+}
+
+fn refuse<T, E: From<Error>>(refusal: OnceRefusal) -> Result<T, E> {
+    Err(Error::Once(refusal).into())
+}

@@ -1,0 +1,87 @@
+//! `GRIDKV ONCE id [SEQ number] command ...`: a request that takes effect once, however often a client repeats it.
+
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::key_transaction::{parse_sequence, words_of};
+use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::{Command, Flag, Run, is_word};
+use gridkv_core::reply_to::{Part, ReplyTo};
+use gridkv_core::transaction::{Transaction, Words};
+use gridkv_core::wait::Done;
+
+use super::Session;
+use crate::runtime::CoreState;
+
+impl Session {
+    /// Checks the request after the id as if it had come alone, and runs it as a transaction on its key.
+    pub(super) fn run_once(&mut self, state: &mut CoreState, words: &[&[u8]]) {
+        let (sequence, named, request) = match self.parse_once(words) {
+            Ok(parsed) => parsed,
+            Err(failure) => return self.refuse(state, &failure),
+        };
+        if let Err(denied) = self.client.user.check(named, request) {
+            return self.deny(state, denied);
+        }
+        let transaction = if matches!(named.run, Run::Digest) {
+            let script = match state.scripts.find(&state.node.scripts, request[1]) {
+                Ok(script) => script,
+                Err(failure) => return self.refuse(state, &failure),
+            };
+            let mut request: Words<'_> = request.into();
+            (request[0], request[1]) = (b"EVAL", &script);
+            Transaction::of(command_of(b"eval", || None).expect("it is in the table"), &request)
+        } else {
+            if named.is_script() {
+                state.scripts.add(&state.node.scripts, request[1]);
+            }
+            Transaction::of(named, request)
+        };
+        let key = named.keys_of(request)[0];
+        let block = words_of(&transaction, key, &self.client.user, Some((words[2], sequence)));
+        self.run_block(state, &block.iter().map(Vec::as_slice).collect::<Words<'_>>());
+    }
+
+    /// The number in its sequence, the command, and its words.
+    pub(super) fn parse_once<'a, 'w>(
+        &self,
+        words: &'a [&'w [u8]],
+    ) -> Result<(u64, &'static Command, &'a [&'w [u8]]), Failure> {
+        let (sequence, request) = match &words[3..] {
+            [word, number, request @ ..] if is_word(word, "seq") => {
+                (parse_sequence(number)?, request)
+            }
+            request => (0, request),
+        };
+        let unfit = || Failure::text("ERR GRIDKV ONCE takes a command that writes one key");
+        let command = request.first().and_then(|name| command_of(name, || request.get(1).copied()));
+        let command = command.filter(|it| it.has(Flag::Write) && !it.has(Flag::Internal));
+        let command = command.ok_or_else(unfit)?;
+        if let Some(failure) = self.obstacle(command, request.len()) {
+            return Err(failure);
+        }
+        let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::Digest);
+        if !is_atomic || command.keys_of(request).len() != 1 {
+            return Err(unfit());
+        }
+        Ok((sequence, command, request))
+    }
+
+    /// Runs a transaction on one key, given as a command on that key. Later requests wait for its reply.
+    fn run_block(&mut self, state: &mut CoreState, words: &[&[u8]]) {
+        let command = command_of(words[0], || Some(words[1])).expect("it is in the table");
+        let header = self.header(command, state.core.shards.token_key().token(words[2]));
+        let reply_slot = self.reply_slot(self.replies.next_sequence());
+        let out = self.replies.buffer();
+        let before = out.len();
+        let Some(Done { result, hold }) =
+            state.core.run(header, words, ReplyTo::Client(reply_slot), out)
+        else {
+            return assert_eq!(self.wait_alone(state, words), reply_slot);
+        };
+        if result == Part::Reply {
+            let reply_len = state.publish_attached(&out[before..]).len();
+            out.truncate(before + reply_len);
+            state.counters.errors.count_reply(&out[before..]);
+        }
+        self.end_local(state, before, result, hold);
+    }
+}

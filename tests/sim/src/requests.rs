@@ -1,0 +1,87 @@
+//! The forms in which clients send a change, and the repeats of those that take effect once.
+//!
+//! A repeat is the same operation in the history. So the properties convict one that counts twice, or that answers with
+//! anything but the result of the one time that it took effect.
+
+use gridkv_core::acl::User;
+use gridkv_core::commands::key_transaction::words_of;
+use gridkv_core::commands::table::command_of;
+use gridkv_core::transaction::Transaction;
+
+use crate::clients::key_of;
+use crate::history::{Ending, Kind, Operation};
+use crate::world::World;
+
+/// Most repeats of one operation.
+const REPEAT_COUNT_MAX: u8 = 3;
+
+impl World {
+    /// True when the operation with this index has an id. An answer goes with its value, and by the clock: so none has
+    /// one in runs with flushes, wild clocks, or more lost than may be.
+    fn is_once(&self, index: usize, operation: &Operation) -> bool {
+        let options = &self.options;
+        let keeps_answers = options.is_within_promise
+            && !options.is_upgraded
+            && options.faults.flush.is_none()
+            && options.faults.wild_jump.is_none();
+        keeps_answers && operation.kind == Kind::Increment && !index.is_multiple_of(3)
+    }
+
+    /// The words for a change. Some become a script or stand between MULTI and EXEC, which must make no difference.
+    pub(super) fn request_of(&self, index: usize, operation: &Operation) -> Vec<Vec<u8>> {
+        let key = key_of(operation.key);
+        let plain = operation.words(&key);
+        let words: Vec<&[u8]> = plain.iter().map(Vec::as_slice).collect();
+        let command = |name| command_of(name, || None).expect("a known command");
+        let id = operation.client.to_le_bytes();
+        let once = self.is_once(index, operation).then_some((&id[..], index as u64));
+        let transaction = match index % 8 {
+            0 if once.is_none() => {
+                let mut multi = Transaction::of_multi();
+                multi.push(command(words[0]), command(words[0]), &words);
+                multi
+            }
+            1 => {
+                let eval: [&[u8]; 4] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", &key];
+                Transaction::of(command(b"EVAL"), &[&eval, &words[..]].concat())
+            }
+            _ if once.is_some() => Transaction::of(command(words[0]), &words),
+            _ => return plain,
+        };
+        words_of(&transaction, &key, &User::first(None), once)
+    }
+
+    /// Sends an operation that has ended again through the next node, if its outcome is unknown or its reply is taken for
+    /// lost. Returns true when it is under way again.
+    pub(super) fn repeat(&mut self, index: usize) -> bool {
+        let operation = &self.ledger.operations[index];
+        let count = self.ledger.repeats.get(&index).copied().unwrap_or(0);
+        let is_in_doubt = match operation.ending {
+            Ending::Acknowledged(_) => count == 0 && index.is_multiple_of(5),
+            Ending::NotApplied => count > 0,
+            _ => true,
+        };
+        if !is_in_doubt || !self.is_once(index, operation) {
+            return false;
+        }
+        let (words, level) = (self.request_of(index, operation), operation.level);
+        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let node = (operation.node + 1) % self.options.node_count;
+        let may = self.clients.is_on && count < REPEAT_COUNT_MAX && !self.nodes[node].is_paused;
+        let process = self.nodes[node].process.as_mut().filter(|_| may);
+        let is_begun = process.is_some_and(|it| it.request(0, index as u64, &words, level));
+        let operation = &mut self.ledger.operations[index];
+        if is_begun {
+            (operation.node, operation.ending) = (node, Ending::None);
+            (operation.completed, operation.before) = (None, None);
+            self.ledger.repeats.insert(index, count + 1);
+            self.ledger.pending.insert(index);
+            self.report.count("operations: repeated with their id");
+            self.turn(node);
+        } else if operation.ending == Ending::NotApplied {
+            // That speaks of the last try alone.
+            operation.ending = Ending::Unknown;
+        }
+        is_begun
+    }
+}

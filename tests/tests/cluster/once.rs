@@ -1,0 +1,39 @@
+//! Requests with an id, on several nodes.
+
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::despite_stalls;
+
+#[test]
+fn answer_outlasts_crashes_and_other_nodes() {
+    despite_stalls(|| {
+        let mut cluster = Cluster::start(3, &Spec::file());
+        let mut say = |node: usize, line: &str| cluster.members[node].connect().say(line);
+        assert_eq!(say(0, "GRIDKV ONCE a INCRBY n 5"), "5");
+        assert_eq!(say(1, "INCR n"), "6");
+        assert_eq!(say(2, "GRIDKV ONCE a INCRBY n 5"), "5");
+        assert_eq!(say(1, "GRIDKV ONCE b SET lock me NX EX 1000"), "OK");
+        assert!(say(1, "GRIDKV ONCE c GETDEL n").contains("would remove the key"));
+        (0..3).for_each(|node| cluster.members[node].kill());
+        cluster.start_all();
+        cluster.wait_until_ready();
+        for member in &mut cluster.members {
+            let mut client = member.connect();
+            let lines =
+                ["GRIDKV ONCE a INCRBY n 5", "GRIDKV ONCE b SET lock me NX EX 1000", "GET n"];
+            assert_eq!(lines.map(|line| client.say(line)), ["5", "OK", "6"]);
+        }
+    });
+}
+
+/// The parser knows the place of a key only in a command that stands first.
+#[test]
+fn oversized_key_within_a_command_is_refused() {
+    let mut cluster = Cluster::start(2, &Spec::memory());
+    let (mut client, key) = (cluster.members[0].connect(), "k".repeat(16 << 20));
+    for front in
+        ["GRIDKV ONCE a INCR", "GRIDKV WITH one GET", "EVAL return(redis.call('get',KEYS[1])) 1"]
+    {
+        let refusal = client.ask_error(&format!("{front} {key}"));
+        assert!(refusal.contains("longer than the 65536 allowed"), "{front}: {refusal}");
+    }
+}
