@@ -27,7 +27,7 @@ for program in valkey-server valkey-benchmark redis-server memcached etcd etcdct
 done
 pairs=${PAIRS:-5} seconds=${SECONDS_EACH:-2}
 cargo build --release -q -p gridkv -p gridkv-bench
-! { has stores || has larger; } || cargo bench -q -p gridkv-bench --bench stores --no-run
+! { has stores || has larger; } || { cargo test -q --release -p gridkv-benches --test stores_answer >&2 && cargo bench -q -p gridkv-benches --bench stores --no-run; }
 bin=${CARGO_TARGET_DIR:-target}/release
 out=$(mktemp)
 log=$(mktemp)
@@ -159,8 +159,8 @@ stores() {
         echo "results: stores $line" >&2
         line="--keys 200000 --load $line --pairs $pairs --warmup 500ms --duration ${seconds}s"
         # shellcheck disable=SC2086
-        cargo bench -q -p gridkv-bench --bench stores -- --dir "$dir" $line 2>"$log" |
-            quote "cargo bench -p gridkv-bench --bench stores -- --dir DIR $line" 60 || missed "stores $line"
+        cargo bench -q -p gridkv-benches --bench stores -- --dir "$dir" $line 2>"$log" |
+            quote "cargo bench -p gridkv-benches --bench stores -- --dir DIR $line" 60 || missed "stores $line"
     done
 }
 
@@ -205,8 +205,8 @@ larger() {
 
 allocations() {
     heading "Allocations an operation"
-    cargo bench -q -p gridkv-bench --bench allocations -- "$dir" 2>"$log" |
-        quote "cargo bench -p gridkv-bench --bench allocations -- DIR" 12 || missed "allocations"
+    cargo bench -q -p gridkv-benches --bench allocations -- "$dir" 2>"$log" |
+        quote "cargo bench -p gridkv-benches --bench allocations -- DIR" 12 || missed "allocations"
 }
 
 transports() {

@@ -2,7 +2,7 @@
 //! threads that a backend has, and of its caches while they fill.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench allocations -- DIR      # a directory on a disk
+//! cargo bench -p gridkv-benches --bench allocations -- DIR      # a directory on a disk
 //! ```
 //!
 //! One core, 100,000 keys of 16 B with values of 100 B, called on the core. Writes are made durable after at most 100 ms.

@@ -1,7 +1,7 @@
 //! Many callers of an embedded engine, beside other stores: on a quiet machine, and with a busy loop on each processor.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench callers [-- threads | tasks | core | large]
+//! cargo bench -p gridkv-benches --bench callers [-- threads | tasks | core | large]
 //! ```
 //!
 //! 100,000 keys of 16 B, drawn at random, with values of 64 B in memory. Each read returns a copy. All stores have their turn

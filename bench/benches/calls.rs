@@ -2,7 +2,7 @@
 //! beside maps and stores that work in the caller's thread.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench calls
+//! cargo bench -p gridkv-benches --bench calls
 //! ```
 //!
 //! 100,000 keys of 16 B with values of 64 B in memory, and one caller, which makes one call after the other. Each call

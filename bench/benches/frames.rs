@@ -2,7 +2,7 @@
 //! mutations, [`gridkv_cluster::mutation`].
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench frames -- write
+//! cargo bench -p gridkv-benches --bench frames -- write
 //! ```
 //!
 //! | measured | is |

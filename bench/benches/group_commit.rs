@@ -2,7 +2,7 @@
 //! as one commit.
 //!
 //! ```text
-//! GRIDKV_BENCH_DIR=DIR cargo bench -p gridkv-bench --bench group_commit
+//! GRIDKV_BENCH_DIR=DIR cargo bench -p gridkv-benches --bench group_commit
 //! ```
 //!
 //! | measured | is |

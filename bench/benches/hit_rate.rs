@@ -2,8 +2,8 @@
 //! if its port is given.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench hit_rate               # the backend and moka
-//! redis-server --port 6399 --save '' & cargo bench -p gridkv-bench --bench hit_rate -- 6399
+//! cargo bench -p gridkv-benches --bench hit_rate               # the backend and moka
+//! redis-server --port 6399 --save '' & cargo bench -p gridkv-benches --bench hit_rate -- 6399
 //! ```
 //!
 //! A key that is missed is written, as services do. All caches see the same requests. moka holds as many entries

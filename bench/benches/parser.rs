@@ -1,7 +1,7 @@
 //! RESP at both ends, [`gridkv_core::resp`]: requests found by a server, replies by a client.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench parser -- requests/set
+//! cargo bench -p gridkv-benches --bench parser -- requests/set
 //! ```
 //!
 //! | measured | is |

@@ -2,7 +2,7 @@
 //! frame is in the bench `frames`: the same frames with a checksum and with a key.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench signatures -- handshake
+//! cargo bench -p gridkv-benches --bench signatures -- handshake
 //! ```
 //!
 //! | measured | is |

@@ -2,7 +2,7 @@
 //! its replicas, and for a replica's reader to fetch it.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench sync_log -- append
+//! cargo bench -p gridkv-benches --bench sync_log -- append
 //! ```
 //!
 //! | measured | is |

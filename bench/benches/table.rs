@@ -2,7 +2,7 @@
 //! `hashbrown::HashTable` segments whose items are single allocations.
 //!
 //! ```text
-//! taskset -c 0 cargo bench -p gridkv-bench --bench table
+//! taskset -c 0 cargo bench -p gridkv-benches --bench table
 //! ```
 //!
 //! Both hold the same keys (16 B) and values (64 B) and get the same keys in the same order. Times

@@ -14,7 +14,10 @@ use serde_json::Value as Json;
 use crate::DEADLINE;
 use crate::client::Client;
 
-/// The path of the program: `TESTED_PROGRAM`, or one that is built once for all tests of this process.
+/// The name under which this package builds the program, so that cargo builds it with the tests.
+const NAME: &str = "gridkv-tested";
+
+/// The path of the program: `TESTED_PROGRAM`, the one that was built with this test, or else one that is built now.
 ///
 /// # Panics
 ///
@@ -25,17 +28,27 @@ pub fn path() -> &'static Path {
         if let Some(path) = std::env::var_os("TESTED_PROGRAM") {
             return path.into();
         }
+        let own = std::env::current_exe().expect("a process has a program");
+        if let Some(deps) = own.parent().filter(|it| it.ends_with("deps")) {
+            return deps.with_file_name(NAME);
+        }
         let mut build = Command::new(env!("CARGO"));
-        build.args(["build", "--quiet", "--package", "gridkv", "--bin", "gridkv"]);
+        build.args(["build", "--quiet", "--package", "gridkv-tests", "--bin", NAME]);
         build.args(["--message-format", "json"]).current_dir(env!("CARGO_MANIFEST_DIR"));
         if !cfg!(debug_assertions) {
             build.arg("--release");
+        }
+        // What `cargo run` has set would make the build script of `ring` run again, and all above it be built again.
+        for (name, _) in std::env::vars() {
+            if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+                build.env_remove(name);
+            }
         }
         let output = build.stderr(Stdio::inherit()).output().expect("cargo runs");
         assert!(output.status.success(), "the program builds");
         let text = String::from_utf8_lossy(&output.stdout);
         let messages = text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
-        let is_program = |message: &Json| message["target"]["name"] == "gridkv";
+        let is_program = |message: &Json| message["target"]["name"] == NAME;
         let path = messages
             .filter(is_program)
             .find_map(|message| message["executable"].as_str().map(PathBuf::from));

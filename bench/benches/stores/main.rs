@@ -1,7 +1,7 @@
 //! GridKV in this process beside other embedded stores in it, in turn.
 //!
 //! ```text
-//! cargo bench -p gridkv-bench --bench stores -- --dir DIR --load --keys 100000 --duration 2s
+//! cargo bench -p gridkv-benches --bench stores -- --dir DIR --load --keys 100000 --duration 2s
 //! ```
 //!
 //! Each turn opens a store anew in its own directory, writes the keys, runs the workload and closes
@@ -15,7 +15,7 @@
 //! ```text
 //! mkdir /sys/fs/cgroup/memory/small && echo 2G > /sys/fs/cgroup/memory/small/memory.limit_in_bytes
 //! echo $$ > /sys/fs/cgroup/memory/small/cgroup.procs
-//! stores="cargo bench -p gridkv-bench --bench stores -- --dir DIR --keep --stores lsm,fjall --keys 50000000 --key-size 16 \
+//! stores="cargo bench -p gridkv-benches --bench stores -- --dir DIR --keep --stores lsm,fjall --keys 50000000 --key-size 16 \
 //!     --value-size 100 --reads 1 --threads 16 --cache-bytes 1073741824 --pairs 1"
 //! $stores --load && $stores --distribution zipfian
 //! ```

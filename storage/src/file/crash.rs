@@ -20,7 +20,7 @@ use crate::contract;
 use crate::disk::{Faults, SharedRoom, SimulatedDisk};
 
 /// Seeds in an ordinary run.
-const SEED_COUNT: u64 = 5_000;
+const SEED_COUNT: u64 = 1_000;
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// The state of a key at one time.

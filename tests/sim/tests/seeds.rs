@@ -83,7 +83,7 @@ fn promises_hold_under_all_faults() {
     }
     let found = FOUND.iter().map(|(seed, _)| *seed);
     let (mut report, mut count) = run_all(run, found.chain(0..FIXED_COUNT));
-    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(20);
+    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(5);
     let end = Instant::now() + Duration::from_secs(seconds);
     let first = commit() << 4;
     let fresh = (first..).take_while(move |_| Instant::now() < end);

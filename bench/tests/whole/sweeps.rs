@@ -1,12 +1,7 @@
 //! Sweeps with servers that the program starts itself.
 
-#![expect(clippy::unwrap_used, reason = "this is a test, with helpers outside its functions")]
-
-mod program;
-mod responder;
-
-use program::{await_load, bench, started};
-use responder::{command, running};
+use crate::program::{await_load, bench, started};
+use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
 /// A few small measurements.

@@ -3,16 +3,11 @@
 //!
 //! The servers are this test program, run again: see `responder`.
 
-#![expect(clippy::unwrap_used, reason = "this is a test, with helpers outside its functions")]
-
-mod program;
-mod responder;
-
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use program::{await_load, bench, started};
-use responder::{command, running};
+use crate::program::{await_load, bench, started};
+use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
 /// Waits until `count` responders with a mark run.
@@ -68,7 +63,7 @@ fn both_sides_of_comparison_are_started_and_stopped() {
     assert_eq!(comparison["ratios"]["rate"]["count"], 5);
     assert_ne!(comparison["a"]["target"], comparison["b"]["target"]);
     let name = comparison["b"]["name"].as_str().unwrap();
-    assert!(name.starts_with("started_servers") && name.ends_with(" #2"), "{name}");
+    assert!(name.starts_with("whole") && name.ends_with(" #2"), "{name}");
 }
 
 /// Whether a process was stopped by a signal.

@@ -1,7 +1,5 @@
 //! Load from agents, and a workload that is like that of a running node.
 
-#![expect(clippy::unwrap_used, reason = "this is a test, with helpers outside its functions")]
-
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Output, Stdio};
 

@@ -1,13 +1,8 @@
 //! The program's reaction to requests that it cannot carry out: one line, and an exit status that
 //! is not zero.
 
-#![expect(clippy::unwrap_used, reason = "this is a test, with helpers outside its functions")]
-
-mod program;
-mod responder;
-
-use program::{Run, await_load, bench, started};
-use responder::command;
+use crate::program::{Run, await_load, bench, started};
+use crate::responder::command;
 use rustix::process::{Signal, kill_process};
 
 /// A few small measurements.

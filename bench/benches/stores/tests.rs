@@ -2,7 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by it")]
 
-#[path = "../benches/stores/store/mod.rs"]
 mod store;
 
 use std::path::Path;
