@@ -24,6 +24,7 @@
 //! Each shard owns a range of tokens, so with another number of shards almost every key would have
 //! another place. All records are copied for it: by restoring a snapshot, or by [`Directory::reshard`].
 
+mod copies;
 mod lock;
 mod manifest;
 mod resharding;
@@ -41,8 +42,10 @@ use gridkv_cluster::TokenKey;
 use rustix::io::Errno;
 
 use crate::disk::BLOCK_BYTES;
+pub use copies::SnapshotFiles;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
+pub use manifest::{read_sealed, sealed};
 use snapshot::SNAPSHOT;
 pub use snapshot::{Contents, NameError, Part, SnapshotName, SnapshotNote};
 
@@ -225,7 +228,7 @@ impl Directory {
                 directory.remove_partial_snapshots();
                 Ok(directory)
             }
-            None => Self::make(path, new, lock),
+            None => Self::make(path, new, random_id(path)?, lock),
         }
     }
 
@@ -251,11 +254,20 @@ impl Directory {
     ///
     /// [`DirectoryError`].
     pub fn create(path: &Path, new: &New) -> Result<Self, DirectoryError> {
+        Self::create_as(path, new, random_id(path)?)
+    }
+
+    /// As [`Directory::create`], with an [id](Directory::id) that others know beforehand.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`].
+    pub fn create_as(path: &Path, new: &New, id: u128) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
         // An existing manifest is left alone, damaged or not.
         match manifest_text(path)? {
             Some(_) => Err(DirectoryError::Present { path: path.to_owned() }),
-            None => Self::make(path, new, lock),
+            None => Self::make(path, new, id, lock),
         }
     }
 
@@ -288,6 +300,12 @@ impl Directory {
     #[must_use]
     pub fn id(&self) -> &str {
         &self.manifest.id
+    }
+
+    /// The [id](Directory::id) of a directory that is created with this number.
+    #[must_use]
+    pub fn id_text(id: u128) -> String {
+        format!("{id:032x}")
     }
 
     /// True when this call has created the directory.
@@ -331,7 +349,7 @@ impl Directory {
 
     /// Creates the directory's content. The directory is locked, and holds at most the traces of an
     /// earlier attempt.
-    fn make(path: &Path, new: &New, lock: Lock) -> Result<Self, DirectoryError> {
+    fn make(path: &Path, new: &New, id: u128, lock: Lock) -> Result<Self, DirectoryError> {
         assert!(new.shard_count > 0, "a directory has a shard");
         if !is_segment_size(new.segment_bytes as usize) {
             return Err(DirectoryError::SegmentBytes { bytes: new.segment_bytes });
@@ -345,10 +363,9 @@ impl Directory {
         std::fs::create_dir(&snapshots).map_err(io("make", &snapshots))?;
         sync_directory(path)?;
 
-        let id = random_id().map_err(io("draw a random number for", path))?;
         let created_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
-        let manifest = Manifest::new(new, id, created_ms);
+        let manifest = Manifest::new(new, Self::id_text(id), created_ms);
         write_durably(&path.join(MANIFEST_TMP), manifest.to_text().as_bytes())?;
         let name = path.join(MANIFEST);
         std::fs::rename(path.join(MANIFEST_TMP), &name).map_err(io("make", &name))?;
@@ -482,17 +499,17 @@ fn sync_directory(path: &Path) -> Result<(), DirectoryError> {
     File::open(path).and_then(|it| it.sync_all()).map_err(io("sync", path))
 }
 
-fn random_id() -> io::Result<String> {
+fn random_id(path: &Path) -> Result<u128, DirectoryError> {
     let mut bytes = [0; 16];
     let mut filled = 0;
     while filled < bytes.len() {
         match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
             Ok(len) => filled += len,
             Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(io("draw a random number for", path)(error.into())),
         }
     }
-    Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
+    Ok(u128::from_be_bytes(bytes))
 }
 
 fn shard(directory: &Path, index: u16) -> PathBuf {

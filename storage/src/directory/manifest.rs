@@ -145,6 +145,28 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T
     toml::from_str(body).map_err(line)
 }
 
+/// A value as TOML with a checksum in its last line, like a manifest. The value has a number `format`.
+///
+/// # Panics
+///
+/// When TOML has no form for the value.
+#[must_use]
+pub fn sealed(value: &impl Serialize) -> String {
+    seal(toml::to_string(value).expect("numbers and texts can be written"))
+}
+
+/// Parses the text of [`sealed`].
+///
+/// # Errors
+///
+/// Why the bytes are not such a text of this format.
+pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
+    unseal(bytes, format).map_err(|flaw| match flaw {
+        Flaw::Format(found) => format!("it has format {found}, and this program reads {format}"),
+        Flaw::Damage(reason) => reason,
+    })
+}
+
 impl Flaw {
     /// The error for the file `name` in `directory`.
     pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {

@@ -4,6 +4,7 @@
 //! DIR/snapshots/NAME.partial/     one under way, or one that was interrupted
 //! DIR/snapshots/NAME/MANIFEST     copy of the directory's manifest, with the token secret of the node's cluster
 //! DIR/snapshots/NAME/SNAPSHOT     the moment, and the files of each shard with their sizes
+//! DIR/snapshots/NAME/SENT         there once the snapshot has left the machine: see `copies.rs`
 //! DIR/snapshots/NAME/shard-0000/  a hard link to each file of the log; a copy where none can be
 //!
 //! format = 1
@@ -36,10 +37,10 @@ use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Flaw, Hex, seal, unseal};
+use super::manifest::{Flaw, Hex, Manifest, seal, unseal};
 use super::{
-    Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, sync_directory,
-    write_durably,
+    Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, shard_name,
+    sync_directory, write_durably,
 };
 
 /// The file that marks a directory as a snapshot.
@@ -116,7 +117,7 @@ pub struct Part {
     pub members: Vec<String>,
     /// First and last number of each run of slots that the member has whole copies of.
     pub slots: Vec<(u16, u16)>,
-    /// Version of the last flush that the member knew when the snapshot began.
+    /// Version of the last flush before the cut that the member knew.
     #[serde(default, with = "version")]
     pub cleared: Version,
 }
@@ -155,7 +156,7 @@ pub struct SnapshotNote {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct List {
+pub(super) struct List {
     format: u64,
     cut: Hex,
     created_ms: u64,
@@ -256,26 +257,22 @@ impl Directory {
     ///
     /// [`DirectoryError`], also when one of its files is missing or has another size.
     pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotNote), DirectoryError> {
-        let absent = || DirectoryError::NoSnapshot { path: path.to_owned() };
-        let name = path.join(SNAPSHOT);
-        let mut file = match File::open(&name) {
-            Err(reason) if reason.kind() == ErrorKind::NotFound => return Err(absent()),
-            other => other.map_err(io("open", &name))?,
-        };
-        let mut text = Vec::new();
-        let read = Read::by_ref(&mut file).take(LIST_BYTES_MAX).read_to_end(&mut text);
-        read.map_err(io("read", &name))?;
-        let list = List::parse(&text).map_err(|flaw| flaw.of(path, &name))?;
-        let manifest = read_manifest(path)?.ok_or_else(absent)?;
-        if list.shards.len() != usize::from(manifest.shards) {
-            let reason = "it lists another number of shards than the manifest".to_owned();
-            return Err(DirectoryError::Damaged { path: name, reason });
-        }
+        let (manifest, list) = List::read(path)?;
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
             shard.files.iter().try_for_each(|file| file.look_at(&super::shard(path, index)))?;
         }
-        let note = list.note();
-        Ok((Self::check(path, manifest, None)?, note))
+        Ok((Self::check(path, manifest, None)?, list.note()))
+    }
+
+    /// Opens a snapshot of which only the [description](super::SnapshotFiles::DESCRIPTION) is here. The caller puts
+    /// all files of a shard into their place before it reads that shard.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`].
+    pub fn open_description(path: &Path) -> Result<(Self, SnapshotNote), DirectoryError> {
+        let (manifest, list) = List::read(path)?;
+        Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.note()))
     }
 
     /// True when the files of a directory mark it as a snapshot.
@@ -325,6 +322,33 @@ impl Directory {
 }
 
 impl List {
+    /// The manifest and the list of a snapshot.
+    pub(super) fn read(path: &Path) -> Result<(Manifest, Self), DirectoryError> {
+        let absent = || DirectoryError::NoSnapshot { path: path.to_owned() };
+        let name = path.join(SNAPSHOT);
+        let mut file = match File::open(&name) {
+            Err(reason) if reason.kind() == ErrorKind::NotFound => return Err(absent()),
+            other => other.map_err(io("open", &name))?,
+        };
+        let mut text = Vec::new();
+        let read = Read::by_ref(&mut file).take(LIST_BYTES_MAX).read_to_end(&mut text);
+        read.map_err(io("read", &name))?;
+        let list = Self::parse(&text).map_err(|flaw| flaw.of(path, &name))?;
+        let manifest = read_manifest(path)?.ok_or_else(absent)?;
+        if list.shards.len() != usize::from(manifest.shards) {
+            let reason = "it lists another number of shards than the manifest".to_owned();
+            return Err(DirectoryError::Damaged { path: name, reason });
+        }
+        Ok((manifest, list))
+    }
+
+    /// The paths of the logs' files within the snapshot, with their sizes.
+    pub(super) fn files(&self) -> Vec<(String, u64)> {
+        let shards = (0..=u16::MAX).zip(&self.shards);
+        let files = shards.flat_map(|(index, it)| it.files.iter().map(move |file| (index, file)));
+        files.map(|(index, it)| (format!("{}/{}", shard_name(index), it.name), it.bytes)).collect()
+    }
+
     fn parse(bytes: &[u8]) -> Result<Self, Flaw> {
         let list: Self = unseal(bytes, FORMAT)?;
         // A name from the list must lead to a file of the shard, and nowhere else.
@@ -336,7 +360,7 @@ impl List {
         }
     }
 
-    fn note(&self) -> SnapshotNote {
+    pub(super) fn note(&self) -> SnapshotNote {
         let files = || self.shards.iter().flat_map(|shard| &shard.files);
         SnapshotNote {
             cut: Timestamp(self.cut.0),

@@ -49,6 +49,7 @@ pub(crate) mod format;
 pub(crate) mod index;
 mod log;
 mod offline;
+pub mod portions;
 mod reads;
 mod recover;
 mod scan;
@@ -76,8 +77,8 @@ use self::format::{Kind, record_bytes};
 use self::index::{Ident, Index, Indexed, Place};
 use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
-    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, has_only_logs,
-    read_copies, restore,
+    OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, has_damaged_records,
+    has_only_logs, read_copies, restore,
 };
 use self::reads::Reads;
 pub use self::recover::{Damage, Recovered};

@@ -65,6 +65,10 @@ pub struct Restored {
     pub damaged_count: u64,
     /// Keys that the source should have, and whose records were not found.
     pub missing_count: u64,
+    /// Shards of the source that were read.
+    pub read_shard_count: u64,
+    /// Live records in these shards, those of other slots included.
+    pub read_record_count: u64,
 }
 
 /// A directory could not be checked or restored.
@@ -88,6 +92,9 @@ pub enum OfflineError {
         #[source]
         source: OpenFailure,
     },
+    /// The files of a shard could not be brought here.
+    #[error("{0}")]
+    Fetch(String),
     /// The new directory accepts no more writes.
     #[error("cannot write to {directory}")]
     Write {
@@ -128,7 +135,7 @@ fn disk(path: &Path) -> Result<DirectDisk, OfflineError> {
 }
 
 /// Opens a shard without changing it.
-fn view(
+pub(super) fn view(
     directory: &Directory,
     index: u16,
     cut: Timestamp,
@@ -177,6 +184,24 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
     let stats = store.log_stats().unwrap_or_default();
     (report.live_bytes, report.disk_bytes) = (stats.live_bytes, stats.disk_bytes);
     Ok(report)
+}
+
+/// True when the bytes of a log's file have lost records. Unlike [`check_shard`] it builds no index, so a node can
+/// afford it while it serves.
+#[must_use]
+pub fn has_damaged_records(bytes: &[u8]) -> bool {
+    let Some(headers) = bytes.get(..DATA_START) else { return true };
+    let segment = headers.chunks(BLOCK_BYTES).find_map(|block| match first_block(block) {
+        FirstBlock::Header(header) => header.segment,
+        _ => None,
+    });
+    let Some(id) = segment else { return true };
+    let data_end = read_trailer(id, bytes).map(|trailer| trailer.data_end as usize);
+    let Some(data) = bytes.get(..data_end.unwrap_or(bytes.len())) else { return true };
+    // The tokens are not looked at.
+    let scanned = scan(id, data, &TokenKey::new([0; TokenKey::BYTES]));
+    let is_short = data_end.map_or(scanned.has_damaged_tail, |end| scanned.end < end);
+    is_short || !scanned.holes.is_empty()
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -272,11 +297,12 @@ impl<D: Disk> FileStorage<D> {
         OfflineError::Open { directory: self.directory.clone(), source }
     }
 
-    /// Notes the deletions of a file up to a timestamp.
+    /// Notes the deletions of wanted keys in a file, up to a timestamp.
     fn note_deleted(
         &mut self,
         file: FileId,
         cut: Timestamp,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
         deleted: &mut Deleted,
     ) -> Result<(), OpenFailure> {
         let (id, len) = (self.log.file(file).id, self.log.file(file).data_end as usize);
@@ -291,12 +317,12 @@ impl<D: Disk> FileStorage<D> {
                 return;
             }
             match record.header.kind {
-                Kind::Tombstone | Kind::Ended => {
+                Kind::Tombstone | Kind::Ended if is_wanted(key) => {
                     let known = deleted.keys.entry(key.into()).or_default();
                     *known = (*known).max(version);
                 }
                 Kind::Clear => deleted.cleared = deleted.cleared.max(version),
-                Kind::Value | Kind::Promise | Kind::Forgotten => {}
+                Kind::Tombstone | Kind::Ended | Kind::Value | Kind::Promise | Kind::Forgotten => {}
             }
         });
         Ok(())
@@ -329,8 +355,10 @@ impl<D: Disk> FileStorage<D> {
 /// The versions that a restore takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    cleared: Version,
-    cut: Timestamp,
+    /// The last flush: versions up to it are left out.
+    pub cleared: Version,
+    /// The highest timestamp that counts.
+    pub cut: Timestamp,
 }
 
 impl Window {
@@ -372,18 +400,15 @@ pub fn restore(
     to: &Directory,
     method: SyncMethod,
 ) -> Result<Restored, OfflineError> {
-    let mut targets = Targets::open(to, method)?;
     let shards = from.iter().flat_map(|it| (0..it.shard_count()).map(move |index| (it, index)));
     let shards: Vec<(&Directory, u16)> = shards.collect();
     let source = Source {
         shard_count: shards.len(),
         are_copies: from.len() > 1,
         view: &|number| view(shards[number].0, shards[number].1, window.cut),
+        is_wanted: &|_, _| true,
     };
-    let (mut restored, promised) = source.visit(window, &mut |mutation| targets.write(mutation))?;
-    (restored.key_count, restored.payload_bytes) = targets.totals();
-    targets.close(promised)?;
-    Ok(restored)
+    source.fill(window, to, method)
 }
 
 /// A copy of a shard's log.
@@ -414,7 +439,8 @@ pub fn read_copies<D: Disk + Clone>(
         FileStorage::view(disk.clone(), setup.clone(), options, extent)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
-    let source = Source { shard_count: copies.len(), are_copies: true, view: &view };
+    let is_wanted = &|_, _: &[u8]| true;
+    let source = Source { shard_count: copies.len(), are_copies: true, view: &view, is_wanted };
     let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
@@ -423,15 +449,32 @@ pub fn read_copies<D: Disk + Clone>(
 }
 
 /// The shards whose records are combined.
-struct Source<'a, D> {
-    shard_count: usize,
+pub(super) struct Source<'a, D> {
+    pub(super) shard_count: usize,
     /// True when several shards may have copies of one key.
-    are_copies: bool,
-    /// Opens a shard for reading.
-    view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
+    pub(super) are_copies: bool,
+    /// Opens a shard for reading. The one before is closed by then.
+    pub(super) view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
+    /// Whether the records that a shard has of a key count.
+    pub(super) is_wanted: &'a dyn Fn(usize, &[u8]) -> bool,
 }
 
 impl<D: Disk> Source<'_, D> {
+    /// Writes the combined records into a new directory.
+    pub(super) fn fill(
+        &self,
+        window: Window,
+        to: &Directory,
+        method: SyncMethod,
+    ) -> Result<Restored, OfflineError> {
+        let mut targets = Targets::open(to, method)?;
+        let (mut restored, promised) =
+            self.visit(window, &mut |mutation| targets.write(mutation))?;
+        (restored.key_count, restored.payload_bytes) = targets.totals();
+        targets.close(promised)?;
+        Ok(restored)
+    }
+
     /// Visits the live records, without those that another shard knows to be deleted. Returns what was found, and the
     /// highest version that a shard has promised.
     fn visit(
@@ -445,7 +488,8 @@ impl<D: Disk> Source<'_, D> {
         for number in (0..self.shard_count).filter(|_| self.are_copies) {
             let (mut store, _) = (self.view)(number)?;
             for file in store.file_numbers() {
-                let noted = store.note_deleted(file, cut, &mut deleted);
+                let is_wanted = |key: &[u8]| (self.is_wanted)(number, key);
+                let noted = store.note_deleted(file, cut, &is_wanted, &mut deleted);
                 noted.map_err(|source| store.unread(source))?;
             }
         }
@@ -454,10 +498,14 @@ impl<D: Disk> Source<'_, D> {
             restored.damaged_count += recovered.damages.len() as u64;
             promised = promised.max(store.promised());
             let mut missing_count = store.index.totals().key_count;
+            restored.read_shard_count += 1;
+            restored.read_record_count += missing_count;
             for file in store.file_numbers() {
                 let visited = store.visit_live(file, &mut |mutation| {
                     missing_count = missing_count.saturating_sub(1);
-                    if deleted.covers(mutation) { Ok(()) } else { visit(mutation) }
+                    let counts =
+                        (self.is_wanted)(number, mutation.key) && !deleted.covers(mutation);
+                    if counts { visit(mutation) } else { Ok(()) }
                 });
                 visited.map_err(|source| store.unread(source))??;
             }

@@ -1,11 +1,16 @@
 //! Restores from the logs of several members.
 
+use std::collections::BTreeSet;
+
+use gridkv_cluster::Slot;
+
 use super::kit::SEGMENT_BYTES;
 use super::promises::open_shard;
 use super::*;
 use crate::directory::{Directory, New};
 use crate::disk::SyncMethod;
-use crate::file::{Window, restore};
+use crate::file::portions::{Portion, restore_portions};
+use crate::file::{Restored, Window, restore};
 
 /// One member has not heard of a flush, and the others keep no record of it any more (seed 0x817d6).
 #[test]
@@ -30,4 +35,35 @@ fn restore_leaves_out_what_a_flush_removed() {
         let restored = restore(&from, window, &make(&flushed.to_string()), SyncMethod::Dsync);
         assert_eq!(restored.unwrap().key_count, key_count, "flush at {flushed}");
     }
+}
+
+/// One member has missed a deletion. The other has two shards, and only the first has wanted slots.
+#[test]
+fn portions_combine_the_wanted_slots_only() {
+    let place = tempfile::tempdir().unwrap();
+    let make = |name: &str, shard_count| {
+        let new = New { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
+        Directory::create(&place.path().join(name), &new).unwrap()
+    };
+    let keys = (0..=u8::MAX).map(|byte| [byte]);
+    let low: Vec<[u8; 1]> = keys.filter(|key| Slot::of(key).number() < 8_192).take(3).collect();
+    let [deleted, kept, foreign] = &low[..] else { panic!("half of all keys are low") };
+    let from = [make("late", 1), make("current", 2)];
+    for directory in &from {
+        let mut shard = open_shard(directory, 0);
+        let values = low.iter().map(|key| Mutation::new(key, Some(b"v"), contract::version(1)));
+        let deletion = Mutation::new(deleted, None, contract::version(2));
+        for mutation in values.chain((directory.shard_count() == 2).then_some(deletion)) {
+            shard.apply(shard.token_key.token(mutation.key), &mutation, START).unwrap();
+        }
+        shard.close();
+    }
+    let slots = &BTreeSet::from([Slot::of(deleted), Slot::of(kept)]);
+    assert!(!slots.contains(&Slot::of(foreign)));
+    let portions = from.each_ref().map(|snapshot| Portion { snapshot, slots });
+    let fetch = |_, shard| if shard == 0 { Ok(()) } else { Err("not wanted".to_owned()) };
+    let window = Window::up_to(contract::version(2).timestamp);
+    let restored = restore_portions(&portions, &fetch, window, &make("new", 1), SyncMethod::Dsync);
+    let Restored { key_count, missing_count, read_shard_count, .. } = restored.unwrap();
+    assert_eq!((key_count, missing_count, read_shard_count), (1, 0, 2));
 }
