@@ -369,7 +369,11 @@ impl Leader {
     }
 
     /// The part of a cluster's keys that this node has had from the start of the snapshot until now.
-    fn part(&self, before: Option<Holdings>) -> Result<Option<Part>, SnapshotError> {
+    fn part(
+        &self,
+        before: Option<Holdings>,
+        cut: Timestamp,
+    ) -> Result<Option<Part>, SnapshotError> {
         let Some((before, now)) = before.zip(self.holdings()?) else { return Ok(None) };
         // A slot that has moved meanwhile may be in no member's snapshot.
         if before.slots != now.slots && self.cut.is_some() {
@@ -382,8 +386,10 @@ impl Leader {
                 _ => slots.push((slot.number(), slot.number())),
             }
         }
-        // The record of a later flush stays in the pinned files.
-        Ok(Some(Part { member: now.member, members: now.members, slots, cleared: before.cleared }))
+        // A flush while the snapshot waited for its cut is in the pinned files, too. But a member of a new cluster
+        // reads only some of them.
+        let cleared = if now.cleared.timestamp <= cut { now.cleared } else { before.cleared };
+        Ok(Some(Part { member: now.member, members: now.members, slots, cleared }))
     }
 
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
@@ -417,7 +423,7 @@ impl Leader {
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
-        let part = self.part(holdings)?;
+        let part = self.part(holdings, cut)?;
         let token_key = self.handle.node().token_keys.current();
         let contents =
             Contents { name: &self.name, cut, created_ms, files: &files, token_key, part };

@@ -5,6 +5,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};
+use gridkv_tests::until;
 
 fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
     let admin = cluster.members[1].program().admin.to_string();
@@ -138,6 +139,30 @@ fn members_snapshot_names_the_last_flush() {
     assert_eq!(client.ask("SET key value"), ok());
     assert_eq!(client.ask("FLUSHALL"), ok());
     assert!(cleared(&mut cluster, "after") > before);
+}
+
+/// A member of a new cluster reads only some logs, so the note has to name a flush that came while the snapshot waited
+/// for its cut.
+#[test]
+fn members_snapshot_names_a_flush_meanwhile() {
+    let mut cluster = Cluster::start(2, &Spec::file());
+    let mut client = cluster.members[1].connect();
+    // A flush of no keys is left out.
+    assert_eq!(client.ask("SET key value"), ok());
+    let (taken, flushed_at) = std::thread::scope(|scope| {
+        let taker = scope.spawn(|| snapshot(&mut cluster, "all"));
+        let mut is_begun =
+            || text(&client.ask("INFO persistence")).contains("bgsave_in_progress:1");
+        until("the snapshot is begun", || taker.is_finished() || is_begun());
+        assert_eq!(client.ask("FLUSHALL"), ok());
+        let flushed_at = std::time::UNIX_EPOCH.elapsed().unwrap();
+        (taker.join().unwrap(), flushed_at)
+    });
+    let (_, note) = Directory::open_snapshot(paths_of(&taken)[1].as_ref()).unwrap();
+    // On a busy machine the flush may come too late to be in it.
+    if flushed_at.as_millis() < note.cut.wall().as_millis().into() {
+        assert!(note.part.expect("it is of a member").cleared > gridkv::Version::ZERO);
+    }
 }
 
 /// Removing everything is a record without a key, and so is a promise.
