@@ -35,6 +35,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has found damaged records: gridkv check names them"
+      - alert: GridKVUploadFails
+        expr: gridkv_snapshot_upload_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "snapshots of {{ $labels.instance }} do not leave the machine, or are damaged: its log says why"
       - alert: GridKVSlowWrites
         expr: |
           histogram_quantile(0.99, sum by (instance, le) (rate(gridkv_request_seconds_bucket{family="write"}[5m])))

@@ -20,6 +20,8 @@ strip "$root/usr/bin/gridkv"
 put 640 "$dist/gridkv.toml" etc/gridkv/gridkv.toml
 put 644 "$dist/gridkv.service" usr/lib/systemd/system/gridkv.service
 put 644 "$dist/gridkv.sysusers" usr/lib/sysusers.d/gridkv.conf
+put 755 "$dist/to-directory.sh" usr/share/gridkv/to-directory.sh
+put 755 "$dist/to-rclone.sh" usr/share/gridkv/to-rclone.sh
 put 644 "$dist/alerts.yaml" usr/share/doc/gridkv/alerts.yaml
 put 644 "$dist/grafana.json" usr/share/doc/gridkv/grafana.json
 put 644 "$dist/../../LICENSE" usr/share/doc/gridkv/copyright

@@ -13,6 +13,7 @@ mod options;
 pub(crate) mod rewrite;
 mod text;
 mod tls;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,6 +35,7 @@ use self::text::{
     number, one_of, or_word, permissions, segment, size,
 };
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
+pub use self::uploads::UploadConfig;
 use crate::error::OpenError;
 
 /// What a core does while it has no work.
@@ -182,6 +184,8 @@ pub struct Config {
     pub snapshot_every: Option<Duration>,
     /// Number of scheduled snapshots that are kept.
     pub snapshot_keep: usize,
+    /// Copies of snapshots on other machines.
+    pub uploads: UploadConfig,
     /// Number of entries of the slow log per core, and of the logs of large requests and replies.
     pub slowlog_len: usize,
     /// Requests with more bytes are logged; `None` for none.
@@ -245,6 +249,7 @@ impl Default for Config {
             slowlog_threshold: None,
             snapshot_every: None,
             snapshot_keep: 0,
+            uploads: UploadConfig::default(),
             slowlog_len: 0,
             large_request: None,
             large_reply: None,
@@ -418,6 +423,7 @@ impl Config {
             "admin_tls" => self.admin_tls = flag(text)?,
             "debug_commands" => self.debug_commands = flag(text)?,
             name if name.starts_with("tls_") => return self.tls.set(name, text),
+            name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
             "slowlog_threshold" | "slowlog_len" | "large_request" | "large_reply"
             | "latency_threshold" | "snapshot_every" | "snapshot_keep" | "log" | "log_format" => {
                 return self.set_noted(name, text);
@@ -584,7 +590,7 @@ impl Config {
             "debug_commands" => self.debug_commands.to_string(),
             name => {
                 let text = self.text_of_clients(name).or_else(|| self.text_of_noted(name));
-                let text = text.or_else(|| self.tls.text(name));
+                let text = text.or_else(|| self.tls.text(name)).or_else(|| self.uploads.text(name));
                 return text.or_else(|| self.cluster.text(name));
             }
         })

@@ -188,6 +188,7 @@ impl Handle {
             #[cfg(feature = "node")]
             health.degraded.extend(self.what_lacks().await?);
             health.degraded.extend(stuck);
+            health.degraded.extend(self.node().snapshots.upload_trouble());
             if is_full {
                 let full = "the disk is full: writes are refused".to_owned();
                 health.degraded.push(full.clone());

@@ -107,6 +107,9 @@ mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod pubsub;
+/// Public for the program `gridkv` only.
+#[doc(hidden)]
+pub mod remote;
 mod spin;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
@@ -162,7 +165,7 @@ pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorErro
 pub use crate::cluster::identity_files;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
-    ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig,
+    ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig, UploadConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::handle::Handle;
@@ -173,6 +176,7 @@ pub use crate::keyspaces::{Keyspace, KeyspaceEntries};
 pub use crate::local::{JoinHandle, Local};
 pub use crate::local_core::LocalCore;
 pub use crate::pubsub::{Message, Subscription};
+pub use crate::remote::SnapshotTarget;
 pub use crate::runtime::tasks::Stopping;
 pub use crate::settings::ReloadReport;
 pub use crate::snapshot::{SnapshotError, SnapshotInfo};

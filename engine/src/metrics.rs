@@ -15,6 +15,7 @@ use gridkv_storage::LogStats;
 #[cfg(feature = "node")]
 use crate::cluster::status::{PeerStatus, Status};
 use crate::handle::Handle;
+use crate::remote::UploadFigures;
 #[cfg(feature = "node")]
 use crate::runtime::latencies::{Sizes, Taken};
 use crate::runtime::waits::Waits;
@@ -156,6 +157,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     if let Some(log) = &totals.all.log {
         write_log(&mut out, log);
     }
+    write_uploads(&mut out, &handle.node().snapshots.uploads().unwrap_or_default());
     write_turns(&mut out, &totals.all);
     if per_core {
         write_per_core(&mut out, totals);
@@ -199,6 +201,22 @@ fn write_sums(out: &mut String, totals: &Totals) {
     ];
     for (name, help, value) in sums {
         metric(out, name, "counter", help, value);
+    }
+}
+
+/// Writes how snapshots leave the machine; all is 0 where none does.
+fn write_uploads(out: &mut String, figures: &UploadFigures) {
+    let UploadFigures { sent_count, sent_bytes, failed_count, waiting_count, .. } = *figures;
+    let (is_failing, newest) = (figures.trouble().is_some(), figures.newest_ms / 1_000);
+    for (name, kind, help, value) in [
+        ("uploads_total", "counter", "Snapshots that were sent and checked.", sent_count),
+        ("upload_bytes_total", "counter", "Bytes of these snapshots.", sent_bytes),
+        ("upload_failures_total", "counter", "Failures to send or remove one.", failed_count),
+        ("uploads_waiting", "gauge", "Snapshots that are not sent yet.", waiting_count),
+        ("upload_failing", "gauge", "1 while uploads fail, or are damaged.", is_failing.into()),
+        ("upload_timestamp_seconds", "gauge", "Moment of the newest one sent in this run.", newest),
+    ] {
+        metric(out, &format!("snapshot_{name}"), kind, help, value);
     }
 }
 

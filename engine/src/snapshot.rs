@@ -43,9 +43,12 @@ use gridkv_core::shard::Shard;
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
+use crate::config::Config;
 use crate::data::Data;
+use crate::error::{OpenError, wrong};
 use crate::handle::Handle;
 use crate::node::Node;
+use crate::remote::{SCHEDULED, UploadFigures, Uploader};
 use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
 
@@ -54,9 +57,6 @@ const WALL_LIMIT: Duration = Duration::from_millis(20);
 
 /// Longest wait for a cut that lies ahead.
 const CUT_LIMIT: Duration = Duration::from_secs(10);
-
-/// Prefix of the names of scheduled snapshots.
-const SCHEDULED: &str = "auto-";
 
 /// Longest delay before a scheduled snapshot that could not be begun is tried again.
 const RETRY: Duration = Duration::from_secs(10);
@@ -124,6 +124,7 @@ pub(crate) struct Snapshots {
     /// Weak, as a handle may outlive its engine, and must not keep the directory locked.
     data: Weak<Data>,
     state: Mutex<SnapshotState>,
+    uploader: Option<Uploader>,
 }
 
 /// Figures about the snapshots of this run.
@@ -150,18 +151,25 @@ struct SnapshotState {
     thread: Option<JoinHandle<()>>,
     /// When the next scheduled snapshot is due.
     due_at: Option<Instant>,
+    /// Number of scheduled snapshots of the whole cluster that this node has begun its part of.
+    shared_count: u64,
+    /// Set when this node's part of such a snapshot has failed, as it does while slots move: it takes its own then.
+    is_left_out: bool,
+    /// The thread that asks all members for the scheduled snapshot.
+    asker: Option<JoinHandle<()>>,
 }
 
 /// Receives the result of a snapshot.
 type Outcome = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
 
 impl Snapshots {
-    /// `every` is the interval of scheduled snapshots, counted from the last of them.
+    /// The interval of scheduled snapshots is counted from the last of them.
     pub(crate) fn new(
         data: Option<&Arc<Data>>,
         started_at: WallTime,
-        every: Option<Duration>,
-    ) -> Self {
+        config: &Config,
+    ) -> Result<Self, OpenError> {
+        let every = config.snapshot_every;
         let latest = data.and_then(|data| data.directory().snapshots_of(SCHEDULED).pop());
         let age = latest.and_then(|(_, made_at)| made_at.elapsed().ok());
         let left = every.map(|every| age.map_or(every, |age| every.saturating_sub(age)));
@@ -174,25 +182,88 @@ impl Snapshots {
             count: 0,
             record_count: 0,
         };
-        let state = Mutex::new(SnapshotState { figures, last: None, thread: None, due_at });
-        Self { data: data.map_or_else(Weak::new, Arc::downgrade), state }
+        let state = Mutex::new(SnapshotState {
+            figures,
+            last: None,
+            thread: None,
+            due_at,
+            shared_count: 0,
+            is_left_out: false,
+            asker: None,
+        });
+        let uploader = start_uploader(data, config)?;
+        Ok(Self { data: data.map_or_else(Weak::new, Arc::downgrade), state, uploader })
     }
 
     /// Begins a snapshot if one is due by schedule.
     pub(crate) fn keep_schedule(&self, node: &Arc<Node>) {
         let Some(every) = node.config.snapshot_every else { return };
+        if std::mem::take(&mut self.state().is_left_out) {
+            return self.take_alone(&Handle::of_command(node), every);
+        }
         if self.state().due_at.is_none_or(|due_at| Instant::now() < due_at) {
             return;
         }
-        let name = format!("{SCHEDULED}{}", name_of(wall_time()));
-        let pause = match start(&Handle::of_command(node), Some(&name), None) {
-            Ok(_) => every,
-            Err(error) => {
-                tracing::warn!(%error, "a scheduled snapshot waits");
-                every.min(RETRY)
+        self.state().due_at = Some(Instant::now() + every);
+        let handle = Handle::of_command(node);
+        #[cfg(feature = "node")]
+        if node.is_replicated() && node.config.is_on_disk() {
+            return self.ask_all(handle, every);
+        }
+        self.take_alone(&handle, every);
+    }
+
+    /// Begins a scheduled snapshot of this node only.
+    fn take_alone(&self, handle: &Handle, every: Duration) {
+        if let Err(error) = start(handle, Some(&scheduled_name()), None) {
+            tracing::warn!(%error, "a scheduled snapshot waits");
+            self.state().due_at = Some(Instant::now() + every.min(RETRY));
+        }
+    }
+
+    /// Begins a scheduled snapshot of all members, unless another member does: parts with different cuts cannot be
+    /// restored together.
+    #[cfg(feature = "node")]
+    fn ask_all(&self, handle: Handle, every: Duration) {
+        let mut state = self.state();
+        if state.asker.as_ref().is_some_and(|it| !it.is_finished()) {
+            return;
+        }
+        let shared_count = state.shared_count;
+        let ask = move || {
+            let (node, snapshots) = (handle.node(), &handle.node().snapshots);
+            let is_over = || {
+                node.quit.load(Ordering::Acquire) || snapshots.state().shared_count != shared_count
+            };
+            if let Err(why) = handle.begin_snapshots_in_turn(&scheduled_name, &is_over) {
+                tracing::warn!(why, "the scheduled snapshot is not one of all members");
+                if !is_over() {
+                    snapshots.take_alone(&handle, every);
+                }
             }
         };
-        self.state().due_at = Some(Instant::now() + pause);
+        match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(ask) {
+            Ok(asker) => state.asker = Some(asker),
+            Err(error) => {
+                tracing::warn!(%error, "a scheduled snapshot waits");
+                state.due_at = Some(Instant::now() + every.min(RETRY));
+            }
+        }
+    }
+
+    /// Figures about copies on other machines, if the node makes any.
+    pub(crate) fn uploads(&self) -> Option<UploadFigures> {
+        self.uploader.as_ref().map(Uploader::figures)
+    }
+
+    /// What is wrong with these copies.
+    pub(crate) fn upload_trouble(&self) -> Option<String> {
+        self.uploads()?.trouble()
+    }
+
+    /// Gives up the present upload; the next run repeats it.
+    pub(crate) fn finish_uploads(&self) {
+        self.uploader.iter().for_each(Uploader::finish);
     }
 
     /// Free bytes on the disk of the data directory, if there is one.
@@ -247,6 +318,24 @@ impl Snapshots {
     }
 }
 
+fn start_uploader(
+    data: Option<&Arc<Data>>,
+    config: &Config,
+) -> Result<Option<Uploader>, OpenError> {
+    let Some(target) = &config.uploads.target else { return Ok(None) };
+    let refused = |problem: &str| wrong("snapshot_to", problem);
+    let Some(data) = data.filter(|_| config.is_on_disk()) else {
+        let storage = config.storage.clone();
+        return Err(refused(&SnapshotError::NotOnDisk { storage }.to_string()));
+    };
+    let quit = Arc::default();
+    let store =
+        target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| refused(&it))?;
+    tracing::info!(%target, "snapshots are sent");
+    let started = Uploader::start(store, quit, data.directory().snapshots(), config.uploads.keep);
+    started.map(Some).map_err(|error| refused(&SnapshotError::Thread(error).to_string()))
+}
+
 fn not_on_disk(handle: &Handle) -> SnapshotError {
     SnapshotError::NotOnDisk { storage: handle.node().config.storage.clone() }
 }
@@ -276,6 +365,10 @@ pub(crate) fn start(
         return Err(SnapshotError::UnderWay);
     }
     let begun_at = Instant::now();
+    if cut.is_some() && name.as_str().starts_with(SCHEDULED) {
+        state.shared_count += 1;
+        state.due_at = handle.node().config.snapshot_every.map(|every| begun_at + every);
+    }
     let leader =
         Leader { handle: Handle::of_command(handle.node()), data, name, cut, created_at, begun_at };
     let lead = move || {
@@ -289,6 +382,10 @@ pub(crate) fn start(
     state.thread = Some(thread.map_err(SnapshotError::Thread)?);
     state.figures.begun_at = Some(begun_at);
     Ok(outcome)
+}
+
+fn scheduled_name() -> String {
+    format!("{SCHEDULED}{}", name_of(wall_time()))
 }
 
 /// A name that sorts by time.
@@ -322,10 +419,16 @@ impl Leader {
         if taken.is_ok() && name.starts_with(SCHEDULED) {
             self.remove_old();
         }
+        if let (Ok(_), Some(uploader)) = (&taken, &self.handle.node().snapshots.uploader) {
+            uploader.on_snapshot();
+        }
         let known = taken.as_ref().ok().map(|(_, record_count)| (self.created_at, *record_count));
         let outcome = taken.as_ref().map(|(info, _)| info.path.display().to_string());
         let last = (name.to_owned(), outcome.map_err(ToString::to_string));
         self.handle.node().snapshots.end(took, known, last);
+        if taken.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
+            self.handle.node().snapshots.state().is_left_out = true;
+        }
         taken.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
@@ -333,7 +436,10 @@ impl Leader {
     fn remove_old(&self) {
         let mut known = self.data.directory().snapshots_of(SCHEDULED);
         let excess = known.len().saturating_sub(self.handle.node().config.snapshot_keep);
-        for (name, _) in known.drain(..excess) {
+        // Otherwise no upload would ever end that takes longer than snapshots are kept.
+        let uploader = self.handle.node().snapshots.uploader.as_ref();
+        let is_sent_now = |name: &SnapshotName| uploader.is_some_and(|it| it.is_sending(name));
+        for (name, _) in known.drain(..excess).filter(|(name, _)| !is_sent_now(name)) {
             match self.data.directory().remove_snapshot(&name) {
                 Ok(()) => tracing::info!(name = name.as_str(), "an old snapshot was removed"),
                 Err(error) => tracing::warn!(%error, "an old snapshot stays"),

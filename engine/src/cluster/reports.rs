@@ -85,6 +85,7 @@ impl Handle {
         if cores.iter().any(|(_, is_full)| *is_full) {
             troubles.push("the disk is full: writes are refused".to_owned());
         }
+        troubles.extend(self.node().snapshots.upload_trouble());
         let totals = Totals::collect(self).await?;
         let free_bytes = self.node().snapshots.free_bytes();
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a rate")]

@@ -1,5 +1,7 @@
 //! All options, with their defaults.
 
+use crate::remote::SnapshotTarget;
+
 /// One option, for help texts and listings.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionInfo {
@@ -30,6 +32,7 @@ impl OptionInfo {
         match self.name {
             "password" => !text.trim().is_empty(),
             "cluster_secret" => !text.trim().is_empty() && !text.starts_with("file:"),
+            "snapshot_to" => SnapshotTarget::has_secret(text),
             _ => false,
         }
     }
@@ -44,8 +47,17 @@ impl OptionInfo {
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
             "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "Processors",
-            "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval"
-            | "snapshot_every" | "snapshot_keep" => "Storage",
+            "storage"
+            | "data"
+            | "durability"
+            | "segment"
+            | "sync"
+            | "scrub_interval"
+            | "snapshot_every"
+            | "snapshot_keep"
+            | "snapshot_to"
+            | "snapshot_to_keep"
+            | "snapshot_to_timeout" => "Storage",
             "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
             | "ordered_index" => "Memory",
             "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
@@ -131,6 +143,19 @@ pub const OPTIONS: &[OptionInfo] = &[
     ),
     option("snapshot_every", "TIME|off", "off", "how often an automatic snapshot is taken"),
     option("snapshot_keep", "N", "7", "how many automatic snapshots are kept"),
+    option(
+        "snapshot_to",
+        "command:PROGRAM|s3://BUCKET/PREFIX|off",
+        "off",
+        "where each snapshot is copied to, and checked (s3: in a program built with that feature)",
+    ),
+    option("snapshot_to_keep", "N", "7", "how many whole automatic snapshots are kept there"),
+    option(
+        "snapshot_to_timeout",
+        "TIME",
+        "15m",
+        "how long writing or reading one file there may take",
+    ),
     option("max_memory", "SIZE|none", "none", "bound on the memory of records and index"),
     option(
         "eviction",

@@ -185,7 +185,7 @@ impl Threads {
             run_id: run_id(),
             next_client_id: AtomicU64::new(1),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
-            snapshots: Snapshots::new(data.as_ref(), started_wall, config.snapshot_every),
+            snapshots: Snapshots::new(data.as_ref(), started_wall, &config)?,
             #[cfg(feature = "node")]
             events: Events::default(),
             #[cfg(feature = "node")]
@@ -321,6 +321,7 @@ impl Threads {
         if let Some(followed) = &self.node.followed {
             followed.end();
         }
+        self.node.snapshots.finish_uploads();
         if hung.is_empty() {
             // A snapshot in progress could wait for a core that hangs.
             self.node.snapshots.finish();

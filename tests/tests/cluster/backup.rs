@@ -7,7 +7,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};
 use gridkv_tests::until;
 
-fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
+pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
     let admin = cluster.members[1].program().admin.to_string();
     run(command(&["snapshot", name, "--cluster", "--admin", &admin]))
 }
@@ -74,7 +74,7 @@ fn cluster_snapshot_restores_into_one_node() {
     assert_eq!(client.ask("GET later"), Value::Null);
 }
 
-fn paths_of(taken: &Ended) -> Vec<String> {
+pub(crate) fn paths_of(taken: &Ended) -> Vec<String> {
     assert!(taken.status.success(), "{}", taken.err);
     let lines = taken.out.lines();
     lines.map(|line| line.split_once(' ').expect("a name and a path").1.to_owned()).collect()
@@ -183,4 +183,14 @@ fn flush_is_no_damage() {
     let path = text(&client.ask("GRIDKV SNAPSHOT flushed"));
     let checked = run(command(&["check", "--data", &path]));
     assert!(checked.status.success() && checked.out.contains("sound: 1 keys"), "{checked:?}");
+}
+
+/// The part fails because its name is taken. It does while slots move, too, which may last for many intervals.
+#[test]
+fn failed_scheduled_part_is_taken_alone() {
+    let mut cluster = Cluster::start(2, &Spec::file().with("--snapshot-every 1h"));
+    assert!(snapshot(&mut cluster, "auto-twice").status.success());
+    assert!(!snapshot(&mut cluster, "auto-twice").status.success());
+    cluster.members[0].wait_for_log(&["a snapshot has failed"]);
+    cluster.members[0].wait_for_log(&["snapshot taken"]);
 }

@@ -1,0 +1,91 @@
+//! Removes a node's old snapshots from a store.
+//!
+//! A snapshot is *whole* when each member of its cluster has an undamaged part of it there, and the store lists all
+//! files of this node's part. Only whole ones count: while the uploads of one member fail, the others keep their
+//! parts of the last snapshots that can be restored.
+//!
+//! # Invariants
+//!
+//! - A node removes its own files only.
+//! - A snapshot with a receipt goes only if it was scheduled, and `keep` newer scheduled ones are whole.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::receipt::{Receipt, SentPart, SnapshotId, copies};
+use super::target::{Store, is_plain};
+
+/// Prefix of the names of scheduled snapshots.
+pub(crate) const SCHEDULED: &str = "auto-";
+
+/// The paths of one owner's files, by snapshot.
+type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
+
+/// Removes what the owner of a copy that was just sent needs no more, the remains of failed uploads included. Returns
+/// the snapshots that were removed. No upload of that owner may be under way.
+///
+/// # Errors
+///
+/// The problem, in one line. The next call goes on where this one has ended.
+pub(super) fn remove_old(
+    store: &dyn Store,
+    sent: &SentPart,
+    keep: usize,
+) -> Result<Vec<SnapshotId>, String> {
+    assert!(keep > 0);
+    let (all, mut files) = (copies(store)?, files_of(store, &sent.owner)?);
+    let own: Vec<&SentPart> = all.iter().filter(|it| it.owner == sent.owner).collect();
+    // With a list that leaves out receipts, every snapshot would look like the remains of an upload.
+    if !own.iter().any(|it| it.id == sent.id) || !files.contains_key(&sent.id) {
+        return Err(format!("the store does not list {}, which was just sent", sent.id));
+    }
+    let (mut whole_count, mut removed) = (0, Vec::new());
+    for copy in own.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
+        if whole_count < keep {
+            whole_count += usize::from(is_whole(store, copy, &all, &files)?);
+            continue;
+        }
+        store.delete(&copy.receipt_key())?;
+        remove_files(store, copy, &files.remove(&copy.id).unwrap_or_default())?;
+        removed.push(copy.id.clone());
+    }
+    for (id, paths) in files.into_iter().filter(|(id, _)| own.iter().all(|it| it.id != *id)) {
+        let copy = SentPart { id, owner: sent.owner.clone(), is_damaged: false };
+        // A list may be cut short, so the receipt is asked for by its name, too.
+        if store.get(&copy.receipt_key()).is_err() {
+            remove_files(store, &copy, &paths)?;
+        }
+    }
+    Ok(removed)
+}
+
+fn files_of(store: &dyn Store, owner: &str) -> Result<Files, String> {
+    let mut files = Files::new();
+    for path in store.list(owner)?.iter().filter(|path| path.split('/').all(is_plain)) {
+        let parts = path.split_once('/');
+        if let Some((id, path)) = parts.and_then(|(id, path)| Some((SnapshotId::parse(id)?, path)))
+        {
+            files.entry(id).or_default().insert(path.to_owned());
+        }
+    }
+    Ok(files)
+}
+
+fn is_whole(
+    store: &dyn Store,
+    copy: &SentPart,
+    all: &[SentPart],
+    files: &Files,
+) -> Result<bool, String> {
+    let Some(listed) = files.get(&copy.id).filter(|_| !copy.is_damaged) else { return Ok(false) };
+    let Ok(receipt) = Receipt::parse(&store.get(&copy.receipt_key())?) else { return Ok(false) };
+    let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
+    Ok(has_files && receipt.lacking(&copy.id, all).is_empty())
+}
+
+fn remove_files(
+    store: &dyn Store,
+    copy: &SentPart,
+    paths: &BTreeSet<String>,
+) -> Result<(), String> {
+    paths.iter().try_for_each(|path| store.delete(&copy.key_of(path)))
+}

@@ -1,0 +1,108 @@
+//! A store that speaks S3. Endpoint, region and credentials come from the `AWS_*` variables, or from the machine's
+//! role, so they are in no configuration.
+
+use std::time::{Duration, Instant};
+
+use futures_lite::StreamExt as _;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use tokio::runtime::{Builder, Runtime};
+
+use super::target::{ANSWER_BYTES_MAX, LOOK, Limits, Store, without_secrets};
+
+/// A request is repeated this often. The uploader tries again by itself, and reports the failure meanwhile.
+const RETRY_COUNT: usize = 4;
+
+pub(super) struct S3Store {
+    store: AmazonS3,
+    prefix: String,
+    limits: Limits,
+    /// Runs on the thread that calls. `None` only while it is dropped.
+    executor: Option<Runtime>,
+}
+
+impl S3Store {
+    pub(super) fn open(bucket: &str, prefix: &str, limits: Limits) -> Result<Self, String> {
+        // Fails where the program has chosen a provider before, which serves as well.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let retry = RetryConfig { max_retries: RETRY_COUNT, ..RetryConfig::default() };
+        // The default of half a minute is too short for a file of a log on a slow line.
+        let timeout =
+            humantime::format_duration(limits.timeout.saturating_add(Duration::from_secs(1)));
+        let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+        let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
+        let store =
+            builder.with_config(key, timeout.to_string()).build().map_err(|it| told(&it))?;
+        let executor = Builder::new_current_thread().enable_all().build();
+        let executor = Some(executor.map_err(|error| error.to_string())?);
+        Ok(Self { store, prefix: prefix.to_owned(), limits, executor })
+    }
+
+    fn path(&self, key: &str) -> Path {
+        Path::from(format!("{}/{key}", self.prefix))
+    }
+
+    fn call<T>(
+        &self,
+        verb: &str,
+        key: &str,
+        work: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, String> {
+        let begun_at = Instant::now();
+        let given_up = async {
+            loop {
+                self.limits.check(begun_at)?;
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        let done = async { work.await.map_err(|error| told(&error)) };
+        let executor = self.executor.as_ref().expect("the store is not dropped");
+        let ended = executor.block_on(futures_lite::future::or(given_up, done));
+        ended.map_err(|why| format!("{verb} {key}: {why}"))
+    }
+}
+
+impl Drop for S3Store {
+    /// Does not wait for a name that is being resolved.
+    fn drop(&mut self) {
+        self.executor.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Store for S3Store {
+    fn put(&self, key: &str, bytes: &[u8]) -> Result<(), String> {
+        self.call("put", key, self.store.put(&self.path(key), bytes.to_vec().into())).map(drop)
+    }
+
+    fn get(&self, key: &str) -> Result<Vec<u8>, String> {
+        let found = self.call("get", key, self.store.get(&self.path(key)))?;
+        if found.meta.size > ANSWER_BYTES_MAX as u64 {
+            return Err(format!("get {key}: it is too large for a file of a snapshot"));
+        }
+        self.call("get", key, found.bytes()).map(Vec::from)
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<String>, String> {
+        let path = self.path(folder);
+        let listed = self.store.list(Some(&path)).map(|it| it.map(|it| it.location.to_string()));
+        let keys: Vec<String> = self.call("list", folder, listed.try_collect())?;
+        let start = format!("{path}/");
+        Ok(keys.iter().filter_map(|key| key.strip_prefix(&start)).map(str::to_owned).collect())
+    }
+
+    fn delete(&self, key: &str) -> Result<(), String> {
+        self.call("delete", key, self.store.delete(&self.path(key)))
+    }
+}
+
+/// An error with its cause. Of a refusal only the code is told: the rest may repeat the request with its token.
+fn told(error: &object_store::Error) -> String {
+    let text = error.to_string();
+    let (head, body) = text.split_once('<').unwrap_or((&text, ""));
+    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
+    let causes = std::iter::successors(std::error::Error::source(error), |it| it.source());
+    let cause = causes.last().map(ToString::to_string).filter(|it| !text.contains(it.as_str()));
+    let detail = code.map(|(code, _)| code.to_owned()).or(cause).unwrap_or_default();
+    without_secrets(&format!("{head} {detail}"), &[])
+}

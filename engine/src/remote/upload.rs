@@ -1,0 +1,65 @@
+//! Sends one snapshot to a store, and checks it there.
+
+use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
+#[cfg(feature = "file")]
+use gridkv_storage::file::has_damaged_records;
+
+use super::receipt::{Receipt, SentFile, SentPart, SnapshotId, owner};
+use super::target::Store;
+
+/// Sends the files of a snapshot and then its receipt. Returns the copy, and the bytes that were sent.
+///
+/// A snapshot with damaged records is sent, too: it may be the best there is.
+///
+/// # Errors
+///
+/// The problem, in one line. The files that were sent stay, until [`retention`](super::retention) removes them.
+pub(super) fn upload(
+    store: &dyn Store,
+    name: &SnapshotName,
+    snapshot: &SnapshotFiles,
+) -> Result<(SentPart, u64), String> {
+    let part = snapshot.note.part.as_ref();
+    let mut copy = SentPart {
+        id: SnapshotId { cut_ms: snapshot.note.cut.wall().as_millis(), name: name.as_str().into() },
+        owner: owner(part.map_or("", |part| &part.member), &snapshot.directory_id),
+        is_damaged: false,
+    };
+    // The node has ended before it could note the upload. A second one could only spoil the first.
+    if copy.receipt(store).is_ok() {
+        return Ok((copy, 0));
+    }
+    let mut files = Vec::new();
+    let logs = snapshot.logs.iter().map(|(path, _)| (path.as_str(), true));
+    for (path, is_log) in SnapshotFiles::DESCRIPTION.map(|it| (it, false)).into_iter().chain(logs) {
+        let bytes = snapshot.read(path).map_err(|error| error.to_string())?;
+        if is_log && has_damaged_records(&bytes) {
+            tracing::error!(name = name.as_str(), path, "a file of a snapshot has damaged records");
+            copy.is_damaged = true;
+        }
+        put_checked(store, &copy.key_of(path), &bytes)?;
+        files.push(SentFile::of(path, &bytes));
+    }
+    let bytes = files.iter().map(|file| file.bytes).sum();
+    let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);
+    let key = copy.receipt_key();
+    put_checked(store, &key, receipt.to_text().as_bytes()).inspect_err(|_| {
+        // Other members count a receipt by its name. The first error is the one to report.
+        let _ = store.delete(&key);
+    })?;
+    Ok((copy, bytes))
+}
+
+fn put_checked(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), String> {
+    store.put(key, bytes)?;
+    if store.get(key)? != bytes {
+        return Err(format!("{key} is damaged: what was read back is not what was sent"));
+    }
+    Ok(())
+}
+
+/// The files of a custom backend have a format of their own.
+#[cfg(not(feature = "file"))]
+const fn has_damaged_records(_: &[u8]) -> bool {
+    false
+}
