@@ -26,7 +26,7 @@ pub enum Refusal {
     /// The other end belongs to another cluster with the same name.
     #[error(
         "it belongs to another cluster of the same name (number {cluster_id:016x}): the two were \
-         started apart, and one must join the other with an empty data directory"
+         started apart or restored by different plans, and one must join the other with an empty data directory"
     )]
     OtherClusterId {
         /// Number of its cluster.

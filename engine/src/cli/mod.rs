@@ -1,5 +1,5 @@
-//! The subcommands of the program: `check`, `cli`, `snapshot`, `restore`, `import`, `export`, `keygen`, `status`, and
-//! those that change a cluster.
+//! The subcommands of the program: `check`, `cli`, `snapshot`, `snapshots`, `plan`, `restore`, `import`, `export`,
+//! `keygen`, `status`, and those that change a cluster.
 //!
 //! Each reports a problem in one line, with its remedy, and ends with a status that scripts can
 //! tell apart.
@@ -14,9 +14,13 @@ mod generated;
 mod import;
 mod keygen;
 mod members;
+mod plan;
+mod plan_file;
 pub(crate) mod redis_options;
 mod restore;
 mod snapshot;
+mod snapshots;
+mod sources;
 mod status;
 mod target;
 
@@ -24,14 +28,16 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
+use rustix::rand::{GetRandomFlags, getrandom};
 
 /// The subcommands, for the command line.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
-    let data = [check::command(), snapshot::command(), restore::command()];
+    let data = [check::command(), snapshot::command(), snapshots::command()];
+    let restores = [plan::command(), restore::command()];
     let redis = [import::command(), export::command()];
     let cluster = [client::command(), status::command(), keygen::command()];
     let others = members::commands().into_iter().chain(generated::commands());
-    data.into_iter().chain(redis).chain(cluster).chain(others)
+    data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
 }
 
 /// Runs the subcommand `name`, if it is one of these. `whole` builds the whole command line.
@@ -40,6 +46,8 @@ pub(crate) fn run(name: &str, matches: &ArgMatches, whole: fn() -> Command) -> O
         "check" => Some(check::run(matches)),
         "cli" => Some(client::run(matches)),
         "snapshot" => Some(snapshot::run(matches)),
+        "snapshots" => Some(snapshots::run(matches)),
+        "plan" => Some(plan::run(matches)),
         "status" => Some(status::run(matches)),
         "restore" => Some(restore::run(matches)),
         "import" => Some(import::run(matches)),
@@ -78,6 +86,16 @@ fn describe(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     text
+}
+
+/// Random bytes from the kernel.
+fn random<const N: usize>() -> Result<[u8; N], String> {
+    let mut bytes = [0; N];
+    let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
+    let len =
+        rustix::io::retry_on_intr(fill).map_err(|error| format!("no random bytes: {error}"))?;
+    assert_eq!(len, N, "the kernel gives up to 256 bytes at once");
+    Ok(bytes)
 }
 
 /// A readable number of bytes.

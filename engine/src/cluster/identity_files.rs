@@ -83,6 +83,12 @@ pub fn certificate_path(directory: &Path) -> PathBuf {
     directory.join(CERTIFICATE)
 }
 
+/// The number of the store in the data directory with this id, until it loses data.
+#[must_use]
+pub fn first_store(directory_id: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(directory_id.as_bytes())
+}
+
 /// The identity of a data directory, which is created if missing. If two processes create one at
 /// the same time, both get the first.
 ///

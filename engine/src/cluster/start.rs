@@ -100,7 +100,7 @@ impl ClusterNode {
         local.check().map_err(|error| wrong("cluster_name", &error.to_string()))?;
         // A store in memory is a new one at each start.
         let store = match config.is_on_disk().then(|| count_losses(path)) {
-            Some(Ok(losses)) => xxh3_64(directory.id().as_bytes()).wrapping_add(losses),
+            Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
             // The loss is counted at a later start. Until then the store is a new one each time.
             Some(Err(error)) if is_no_room(&error) => number(&random()),
             Some(Err(source)) => {

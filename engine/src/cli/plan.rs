@@ -1,0 +1,292 @@
+//! `gridkv plan`: decides a new cluster before its nodes run, so that each restores only what it will keep.
+//!
+//! ```text
+//! # NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]
+//! a 10.0.0.1:7380 3b6a27bc... zone=east
+//! ```
+//!
+//! The topology is the one that these members would reach by joining one another, whatever the placement is. Only
+//! the descriptions of the snapshots are read.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{ArgMatches, Command};
+use gridkv::Config;
+use gridkv::identity_files::first_store;
+use gridkv_cluster::Slot;
+use gridkv_cluster::identity::PublicKey;
+use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::topology::placement::Placement;
+use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::topology::{Change, Member, Topology};
+use gridkv_storage::directory::Directory;
+
+use super::plan_file::{Plan, PlannedSource, directory_id, slots_of};
+use super::sources::{self, Sources, write_new};
+use super::{flag, random, required, say};
+
+/// The options that a line of the members' file may have.
+const MEMBER_OPTIONS: [&str; 3] = ["zone", "virtual_nodes", "shards"];
+
+pub(super) fn command() -> Command {
+    let members = "the new members, one a line: NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]";
+    Command::new("plan")
+        .about("plans a new cluster whose members restore a snapshot at the same time")
+        .args(sources::flags())
+        .mut_arg("from", |from| from.required(true))
+        .arg(flag("members", "FILE", members).required(true))
+        .arg(flag("out", "FILE", "the plan, for `gridkv restore --plan` on each").required(true))
+        .arg(flag("replicas", "N", "copies of each key [default: 3]"))
+        .arg(flag("min-copies", "N", "fewest copies of an acknowledged write [default: majority]"))
+}
+
+pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+    let out = Path::new(required(matches, "out"));
+    // A plan is never replaced: members may have restored by it. It has the cluster's secret for tokens.
+    let write = |plan: Plan| write_new(out, plan.to_text().as_bytes()).map(|()| plan);
+    let plan = match make(matches, out).and_then(write) {
+        Ok(plan) => plan,
+        Err(problem) => return crate::fail(&problem),
+    };
+    let placement = Placement::new(&plan.topology);
+    for member in &plan.topology.members {
+        let (name, share) = (&member.name, placement.share(member.node()) * 100.0);
+        let needs = plan.needs_of(member);
+        let names =
+            needs.iter().map(|(it, _)| if it.member.is_empty() { "the node" } else { &it.member });
+        let names = names.collect::<Vec<_>>().join(", ");
+        say(&format!("{name} keeps {share:.1}% of the slots, from the snapshots of {names}"));
+    }
+    say(&format!("plan {:016x} is in {}", plan.topology.cluster, out.display()));
+    ExitCode::SUCCESS
+}
+
+fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
+    let mut config = Config::default();
+    for (name, flag) in [("replicas", "replicas"), ("min_copies", "min-copies")] {
+        if let Some(text) = matches.get_one::<String>(flag) {
+            config.set_from(name, text, &format!("--{flag}")).map_err(|it| it.to_string())?;
+        }
+    }
+    let sources = Sources::open(matches, out)?;
+    let has_all = sources.look_for_gaps(matches)?;
+    // Members get as many shards as the snapshots have, unless their lines say otherwise.
+    config.shards = Some(sources.all[0].directory.shard_count());
+    let file = required(matches, "members");
+    let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
+    let topology = topology(members(&text, file, &config)?, &config)?;
+    let claims = sources.all.iter().map(|it| it.note.part.as_ref().map(|part| &part.slots[..]));
+    let taken = taken(&claims.collect::<Vec<_>>(), if has_all { Given::All } else { Given::Some });
+    let mut planned: Vec<PlannedSource> = Vec::new();
+    for (source, slots) in sources.all.iter().zip(taken) {
+        let directory = source.directory.id().to_owned();
+        if planned.iter().any(|it| it.directory == directory) {
+            return Err(format!("{} is given twice", source.label));
+        }
+        let member = source.note.part.as_ref().map(|it| it.member.clone()).unwrap_or_default();
+        planned.push(PlannedSource { member, directory, slots });
+    }
+    Ok(Plan { window: sources.window(), topology, sources: planned })
+}
+
+/// Parses the members' file.
+fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
+    let mut members: Vec<Member> = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let words: Vec<&str> =
+            line.split_whitespace().take_while(|it| !it.starts_with('#')).collect();
+        if words.is_empty() {
+            continue;
+        }
+        let place = format!("{file}:{number}");
+        let new = member(&words, &place, defaults.clone())?;
+        let is_alike =
+            |it: &&Member| it.id == new.id || it.name == new.name || it.address == new.address;
+        if let Some(other) = members.iter().find(is_alike) {
+            return Err(format!("{place}: {} has this name, address or key already", other.name));
+        }
+        members.push(new);
+    }
+    Ok(members)
+}
+
+fn member(words: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
+    let [name, address, key, options @ ..] = words else {
+        return Err(format!("{place}: NAME ADDRESS PUBLIC_KEY is needed"));
+    };
+    let mut settings = vec![("node_id", *name), ("cluster", *address)];
+    for option in options {
+        let known = option.split_once('=').filter(|(name, _)| MEMBER_OPTIONS.contains(name));
+        let names = MEMBER_OPTIONS.join("=, ");
+        settings.push(known.ok_or_else(|| format!("{place}: `{option}` is none of {names}="))?);
+    }
+    for (name, text) in settings {
+        config.set_from(name, text, place).map_err(|error| error.to_string())?;
+    }
+    let key: PublicKey =
+        key.parse().map_err(|_| format!("{place}: the public key of `gridkv keygen` is needed"))?;
+    let address = config.cluster.address.filter(|it| !it.ip().is_unspecified() && it.port() != 0);
+    Ok(Member {
+        id: key.id().0,
+        node: 0,
+        key: key.0,
+        name: config.cluster.node_name,
+        address: address
+            .ok_or_else(|| format!("{place}: other nodes cannot reach that address"))?,
+        clients: None,
+        zone: config.cluster.zone,
+        weight: config.cluster.virtual_nodes,
+        place: key.id().0,
+        shard_count: config.shards.ok_or_else(|| format!("{place}: shards= needs a number"))?,
+        store: 0,
+        version: config.cluster.protocol,
+    })
+}
+
+/// The topology of a new cluster in which all members have their slots.
+fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
+    let (replica_count, copies_min) = (config.cluster.replica_count, config.cluster.copies_min);
+    if members.len() < replica_count.into() {
+        let count = members.len();
+        return Err(format!("{count} members cannot keep {replica_count} copies: see --replicas"));
+    }
+    if copies_min.is_some_and(|least| least > replica_count) {
+        return Err("--min-copies must be at most --replicas".to_owned());
+    }
+    // 0 stands for no cluster.
+    let cluster = u64::from_le_bytes(random()?).max(1);
+    let mut members = members.into_iter().map(|member| {
+        let store = first_store(&Directory::id_text(directory_id(cluster, &member)));
+        Member { store, ..member }
+    });
+    let first = members.next().expect("there is a member for each copy");
+    let mut topology = Topology::first(cluster, random()?, replica_count, first);
+    topology.copies_min = copies_min.unwrap_or(0);
+    let after = |topology: &Topology, change: Change| match topology.after(&change) {
+        Ok(next) => next.ok_or_else(|| "the slots find no places".to_owned()),
+        Err(refusal) => Err(refusal.to_string()),
+    };
+    for member in members {
+        let name = member.name.clone();
+        topology =
+            after(&topology, Change::Join(member)).map_err(|why| format!("{name}: {why}"))?;
+    }
+    while topology.moving_count() > 0 {
+        topology = after(&topology, all_filled(&topology))?;
+    }
+    Topology::decode(&topology.encode()).map_err(|_| "these members make no cluster".to_owned())
+}
+
+/// The change by which all slots that move take their next step.
+fn all_filled(topology: &Topology) -> Change {
+    let (mut first, mut filled) = (0, Vec::new());
+    for run in &topology.slots {
+        let range = Filled { first, last: run.last, since: run.since };
+        let next = run.next.iter().filter_map(|node| topology.by_node(gridkv::NodeId(*node)));
+        filled.extend(next.map(|member| (member.id, range)));
+        first = run.last + 1;
+    }
+    Change::Fill(filled)
+}
+
+/// The members of the old cluster whose snapshots are given.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Given {
+    All,
+    Some,
+}
+
+/// For each snapshot the runs of slots that are taken from it; `claims` are those of which it has whole copies.
+///
+/// A slot is made of all whole copies, since each may lack writes. A slot that had just moved has fewer of them than
+/// the others do, if its new member had not heard of that yet. It is looked for in all snapshots.
+fn taken(claims: &[Option<&[(u16, u16)]>], given: Given) -> Vec<Vec<(u16, u16)>> {
+    let of = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
+        runs.map_or_else(|| Slot::all().collect(), |runs| slots_of(runs).collect())
+    };
+    let claims: Vec<BTreeSet<Slot>> = claims.iter().map(of).collect();
+    let mut counts = vec![0_usize; SLOT_COUNT.into()];
+    claims.iter().flatten().for_each(|slot| counts[usize::from(slot.number())] += 1);
+    let mut sorted = counts.clone();
+    sorted.sort_unstable();
+    let usual = if given == Given::All { sorted[sorted.len() / 2].max(1) } else { 1 };
+    let runs = |claimed: &BTreeSet<Slot>| {
+        let is_taken = |it: &Slot| counts[usize::from(it.number())] < usual || claimed.contains(it);
+        let numbers: Vec<u16> = Slot::all().filter(is_taken).map(Slot::number).collect();
+        let runs = numbers.chunk_by(|one, next| one + 1 == *next);
+        runs.map(|run| (run[0], run[run.len() - 1])).collect()
+    };
+    claims.iter().map(runs).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use gridkv_cluster::identity::Identity;
+
+    use super::*;
+
+    const LAST: u16 = SLOT_COUNT - 1;
+
+    fn key(number: u16) -> PublicKey {
+        let mut secret = [0; 32];
+        secret[..2].copy_from_slice(&number.to_le_bytes());
+        Identity::from_secret(secret).public()
+    }
+
+    fn line(number: u16) -> String {
+        format!("n{number} 127.0.0.1:{} {} zone=z{}\n", 7_000 + number, key(number), number % 3)
+    }
+
+    fn defaults() -> Config {
+        let mut config = Config::default();
+        config.shards = Some(2);
+        config
+    }
+
+    #[test]
+    fn planned_slots_have_all_their_copies() {
+        let text: String = (1..=20).map(line).collect();
+        let planned = topology(members(&text, "f", &defaults()).unwrap(), &defaults()).unwrap();
+        let placement = Placement::new(&planned);
+        assert!(Slot::all().all(|slot| placement.replicas(slot.first()).len() == 3));
+        assert!(planned.members.iter().all(|member| placement.share(member.node()) > 0.0));
+        // A node that starts asks to join with its address for clients.
+        let clients = Some("127.0.0.1:7379".parse().unwrap());
+        let back = Change::Join(Member { clients, ..planned.members[7].clone() });
+        let after = planned.after(&back).unwrap().unwrap();
+        assert_eq!((after.moving_count(), after.behind.len()), (0, 0));
+    }
+
+    #[test]
+    fn bad_member_is_named_with_its_line() {
+        let (taken, key) = (key(1), key(2));
+        for (second, why) in [
+            ("b 127.0.0.1:1".to_owned(), "NAME ADDRESS PUBLIC_KEY"),
+            ("b 127.0.0.1:1 abc".to_owned(), "public key"),
+            (format!("b 0.0.0.0:1 {key}"), "cannot reach"),
+            (format!("b off {key}"), "cannot reach"),
+            (format!("b 127.0.0.1:1 {key} rack=1"), "is none of"),
+            (format!("b 127.0.0.1:1 {key} shards=0"), "a whole number"),
+            (format!("n1 127.0.0.1:1 {key}"), "already"),
+            (format!("b 127.0.0.1:7001 {key}"), "already"),
+            (format!("b 127.0.0.1:1 {taken}"), "already"),
+        ] {
+            let text = format!("{} # a comment\n{second}", line(1));
+            let refused = members(&text, "f", &defaults()).unwrap_err();
+            assert!(refused.starts_with("f:3: ") && refused.contains(why), "{refused}");
+        }
+    }
+
+    /// Slot 5 has moved from the first member to the third, which has not heard of it.
+    #[test]
+    fn slot_without_its_copies_is_sought_everywhere() {
+        let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
+        let claims = claims.map(Some);
+        let expected = [vec![(0, 9)], vec![(0, LAST)], vec![(5, 5), (10, LAST)]];
+        assert_eq!(taken(&claims, Given::All), expected);
+        assert_eq!(taken(&claims, Given::Some)[2], [(10, LAST)]);
+        assert_eq!(taken(&[Some(&[]), Some(&[(0, 0)])], Given::Some), [[(1, LAST)], [(0, LAST)]]);
+    }
+}

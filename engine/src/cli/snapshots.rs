@@ -1,0 +1,45 @@
+//! `gridkv snapshots`: lists the snapshots that nodes have sent to a store.
+
+use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{ArgMatches, Command};
+use gridkv::remote::{SentPart, Store, copies};
+
+use super::{flag, say, sources};
+
+/// The last millisecond of the year 9999: later ones have no text.
+const CUT_MS_MAX: u64 = 253_402_300_799_999;
+
+pub(super) fn command() -> Command {
+    Command::new("snapshots")
+        .about("lists the snapshots that were sent with --snapshot-to, oldest first")
+        .arg(flag("at", "TARGET", "where they were sent to, as in --snapshot-to").required(true))
+}
+
+pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+    list(matches).map_or_else(|problem| crate::fail(&problem), |()| ExitCode::SUCCESS)
+}
+
+fn list(matches: &ArgMatches) -> Result<(), String> {
+    let store = sources::store(matches)?.expect("clap has asked for it");
+    for parts in copies(&*store)?.chunk_by(|one, next| one.id == next.id) {
+        let id = &parts[0].id;
+        let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));
+        let time = humantime::format_rfc3339_seconds(time);
+        say(&format!("{id}  {time}  {} parts  {}", parts.len(), state(&*store, parts)));
+    }
+    Ok(())
+}
+
+/// Whether the parts of a snapshot are all there.
+fn state(store: &dyn Store, parts: &[SentPart]) -> String {
+    if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
+        return format!("has damaged records of {}", damaged.owner);
+    }
+    match parts[0].receipt(store).as_ref().map(|receipt| receipt.lacking(&parts[0].id, parts)) {
+        Ok(lacking) if lacking.is_empty() => "whole".to_owned(),
+        Ok(lacking) => format!("lacks {}", lacking.join(", ")),
+        Err(why) => why.clone(),
+    }
+}

@@ -1,0 +1,157 @@
+//! New clusters whose members restore at the same time, by a plan.
+
+use std::path::{Path, PathBuf};
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::cluster::member::keygen;
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::program::{Ended, Program, command, run};
+
+use crate::backup::{paths_of, snapshot};
+
+fn shown(path: &Path) -> String {
+    path.display().to_string()
+}
+
+/// The directory with a member's key, until it has restored.
+fn identity_of(member: &Member) -> PathBuf {
+    member.data.with_extension("identity")
+}
+
+/// Nodes that are not started and know of no other, and the file that lists them.
+pub(crate) fn newcomers(count: usize) -> (Cluster, String) {
+    let (mut cluster, mut lines) = (Cluster::planned(0, &Spec::file()), String::new());
+    for index in 0..count {
+        cluster.plan(None);
+        let member = &mut cluster.members[index];
+        // Without `--bootstrap true`.
+        member.arguments.truncate(member.arguments.len() - 2);
+        let key = keygen(&identity_of(member));
+        lines.push_str(&format!(
+            "{} {} {key} shards={}\n",
+            member.name,
+            member.address,
+            index % 2 + 1
+        ));
+    }
+    let file = cluster.members[0].data.with_file_name("members");
+    std::fs::write(&file, lines).expect("the file is written");
+    (cluster, shown(&file))
+}
+
+/// Makes a plan beside the members' file, and returns its path.
+pub(crate) fn plan(members: &str, name: &str, options: &[&str]) -> String {
+    let out = format!("{members}.{name}");
+    let planned = run(command(&[&["plan", "--members", members, "--out", &out], options].concat()));
+    assert!(planned.status.success(), "{planned:?}");
+    out
+}
+
+pub(crate) fn restore(member: &Member, plan: &str, options: &[&str]) -> Ended {
+    let (identity, data) = (shown(&identity_of(member)), shown(&member.data));
+    let words = ["restore", "--plan", plan, "--identity", &identity, "--data", &data];
+    run(command(&[&words, options].concat()))
+}
+
+fn from(paths: &[String]) -> Vec<&str> {
+    paths.iter().flat_map(|path| ["--from", path]).collect()
+}
+
+fn assert_refused(ended: &Ended, why: &str) {
+    assert!(!ended.status.success() && ended.err.contains(why), "{ended:?}");
+}
+
+/// Four members become five. Each has its copies and no others before it starts, so that nothing is left to move.
+#[test]
+fn planned_members_restore_their_own_slots() {
+    let mut old = Cluster::start(4, &Spec::file().with("--shards 3"));
+    let mut client = old.members[0].connect();
+    assert_eq!((client.ask("SET flushed value"), client.ask("FLUSHALL")), (ok(), ok()));
+    for key in 0..90 {
+        assert_eq!(client.ask(&format!("SET key:{key} {key}")), ok());
+    }
+    for key in 0..30 {
+        assert_eq!(client.ask(&format!("DEL key:{key}")), Value::Integer(1));
+    }
+    let paths = paths_of(&snapshot(&mut old, "all"));
+    assert_eq!(client.ask("SET later value"), ok());
+    let other = text(&client.ask("GRIDKV SNAPSHOT other"));
+    old.members.iter_mut().for_each(Member::kill);
+
+    let (mut new, members) = newcomers(5);
+    let (planned, all) = (plan(&members, "plan", &from(&paths)), from(&paths));
+    let first = &new.members[0];
+    assert_refused(&restore(first, &planned, &all[..2]), "are missing");
+    assert_refused(&restore(first, &planned, &["--from", &other]), "the plan was made of");
+    let edited = std::fs::read_to_string(&planned).unwrap().replacen("n1", "n9", 1);
+    std::fs::write(format!("{planned}.edited"), edited).unwrap();
+    assert_refused(&restore(first, &format!("{planned}.edited"), &all), "checksum");
+    assert_refused(&restore(&newcomers(1).0.members[0], &planned, &all), "no member of the plan");
+    assert!(!first.data.exists());
+
+    let mut copy_count = 0;
+    for member in &new.members {
+        let restored = restore(member, &planned, &all);
+        let count = restored.out.strip_prefix("restored ").and_then(|it| it.split(' ').next());
+        copy_count += count.unwrap_or_else(|| panic!("{restored:?}")).parse::<u32>().unwrap();
+    }
+    assert_eq!(copy_count, 3 * 60);
+    new.start_all();
+    new.wait_until_ready();
+    for member in &mut new.members {
+        assert_eq!(member.count_in_log(&["\"ERROR\""]), 0, "no store is taken for a lost one");
+        assert_eq!(member.count_in_log(&["begin to move"]), 0);
+        // At this level a member answers from its own copy, if it should have one.
+        let mut client = member.connect_at("one");
+        for key in 0..90 {
+            let expected = if key < 30 { Value::Null } else { bulk(key.to_string()) };
+            assert_eq!(client.ask(&format!("GET key:{key}")), expected, "{key}");
+        }
+        assert_eq!(client.ask("EXISTS flushed later"), Value::Integer(0));
+    }
+    assert_eq!(new.members[4].connect().ask("INCR key:89"), Value::Integer(90));
+
+    new.members[0].kill();
+    std::fs::remove_dir_all(&new.members[0].data).unwrap();
+    assert_refused(&restore(&new.members[0], &planned, &all), "restores once");
+}
+
+/// With one copy of each key, a member that passed for the planned one would answer that its keys do not exist.
+#[test]
+fn member_without_the_plan_is_not_admitted() {
+    let place = tempfile::tempdir().unwrap();
+    let data = shown(&place.path().join("old"));
+    let old = Program::start(&[
+        "--cores",
+        "1",
+        "--storage",
+        "file",
+        "--segment",
+        "1MiB",
+        "--data",
+        &data,
+    ]);
+    let mut client = old.connect();
+    (0..100).for_each(|key| assert_eq!(client.ask(&format!("SET key:{key} value")), ok()));
+    let path = text(&client.ask("GRIDKV SNAPSHOT all"));
+
+    let (mut new, members) = newcomers(3);
+    let options = ["--from", &path, "--replicas", "1"];
+    let [one, other] = ["one", "other"].map(|name| plan(&members, name, &options));
+    for (member, plan) in new.members.iter().zip([&one, &other]) {
+        assert!(restore(member, plan, &options[..2]).status.success());
+    }
+    let seed = new.members[0].address.to_string();
+    new.members[2].arguments.extend(["--join".to_owned(), seed]);
+    new.members.iter_mut().for_each(Member::start);
+    new.members[0].wait_for_log(&["restored by different plans"]);
+    new.members[2].wait_for_log(&["a member of another identity has this"]);
+    let (code, reasons) = new.members[0].program().page("/readyz");
+    assert_eq!(code, 503, "{reasons}");
+    let mut client = new.members[0].connect();
+    (0..100).for_each(|key| client.send(&["GET", &format!("key:{key}")]));
+    let replies: Vec<Value> = (0..100).map(|_| client.reply()).collect();
+    assert!(replies.iter().all(|it| matches!(it, Value::Error(_)) || *it == bulk("value")));
+    assert!(replies.iter().any(|it| matches!(it, Value::Error(_))));
+}

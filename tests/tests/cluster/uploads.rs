@@ -1,0 +1,220 @@
+//! Snapshots that leave the machine through a command, and restores from there. S3 is tried by
+//! `tests/by_hand/s3.sh`.
+
+use std::path::{Path, PathBuf};
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::program::{Ended, Program, command, run};
+use gridkv_tests::until;
+
+use crate::restores::{newcomers, plan, restore};
+
+const SECRET: &str = "open-sesame";
+
+/// A directory behind the script that packages have. While the file `fault` is there, it runs before each call.
+struct Remote {
+    place: tempfile::TempDir,
+    target: String,
+}
+
+impl Remote {
+    fn new() -> Self {
+        let place = tempfile::tempdir().expect("a directory");
+        let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/dist/to-directory.sh");
+        let (home, shipped) = (place.path().display(), shipped.display());
+        let script = format!(
+            "cd {home}; to() {{ {shipped} store \"$@\"; }}\neval \"$(cat fault 2>/dev/null)\"\nto \"$2\" \"$3\"\n"
+        );
+        std::fs::write(place.path().join("script"), script).expect("it is written");
+        std::fs::create_dir(place.path().join("store")).expect("it is made");
+        Self { target: format!("command:sh {home}/script {SECRET}"), place }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.place.path().join(name)
+    }
+
+    fn set_fault(&self, line: &str) {
+        std::fs::write(self.path("next"), line).expect("it is written");
+        std::fs::rename(self.path("next"), self.path("fault")).expect("it is renamed");
+    }
+
+    /// The lines of `gridkv snapshots`.
+    fn listed(&self) -> Vec<String> {
+        let listed = run(command(&["snapshots", "--at", &self.target]));
+        assert!(listed.status.success(), "{listed:?}");
+        listed.out.lines().map(str::to_owned).collect()
+    }
+
+    /// The names of the snapshots there.
+    fn names(&self) -> Vec<String> {
+        self.listed().iter().map(|it| it.split('.').next().unwrap_or_default().to_owned()).collect()
+    }
+
+    /// A node without a cluster that sends its snapshots here.
+    fn node(&self) -> Program {
+        let data = self.path("data").display().to_string();
+        let options = "--cores 1 --shards 2 --storage file --segment 1MiB --snapshot-to-keep 1";
+        let options: Vec<&str> = options.split(' ').collect();
+        Program::start(&[&options[..], &["--data", &data, "--snapshot-to", &self.target]].concat())
+    }
+
+    fn restore(&self, name: &str, into: &str, options: &[&str]) -> Ended {
+        let data = self.path(into).display().to_string();
+        let words = ["restore", "--at", &self.target, "--from", name, "--data", &data];
+        run(command(&[&words, options].concat()))
+    }
+}
+
+fn has_metric(node: &Program, line: &str) -> bool {
+    node.page("/metrics").1.lines().any(|it| it.strip_prefix("gridkv_snapshot_") == Some(line))
+}
+
+fn health(node: &Program) -> String {
+    run(command(&["status", "--admin", &node.admin.to_string()])).out
+}
+
+/// Changes the first byte of a value in the files below a directory.
+fn spoil(directory: &Path, value: &[u8]) -> bool {
+    let entries = std::fs::read_dir(directory).expect("a directory").map_while(Result::ok);
+    entries.map(|entry| entry.path()).any(|path| {
+        if path.is_dir() {
+            return spoil(&path, value);
+        }
+        let mut bytes = std::fs::read(&path).expect("a file");
+        let at = bytes.windows(value.len()).position(|it| it == value);
+        at.inspect(|at| {
+            bytes[*at] ^= 1;
+            // The node's own name of the file keeps the old bytes.
+            std::fs::remove_file(&path).expect("it is removed");
+            std::fs::write(&path, &bytes).expect("it is written");
+        })
+        .is_some()
+    })
+}
+
+/// The store takes a file of the second snapshot with a byte changed, and says that all is well.
+#[test]
+fn damaged_upload_is_told_and_removes_nothing() {
+    let remote = Remote::new();
+    let node = remote.node();
+    let mut client = node.connect();
+    assert_eq!(client.ask("SET key first"), ok());
+    client.ask("GRIDKV SNAPSHOT auto-1");
+    until("it is sent", || has_metric(&node, "uploads_total 1"));
+
+    remote.set_fault("case $2$3 in put*.log) tr s S | to put \"$3\"; exit; esac");
+    assert_eq!(client.ask("SET key second"), ok());
+    client.ask("GRIDKV SNAPSHOT auto-2");
+    until("the failure shows", || has_metric(&node, "upload_failing 1"));
+    assert!(health(&node).starts_with("DEGRADED: snapshot auto-2 was not sent"));
+    assert_eq!(remote.names(), ["auto-1"]);
+    assert!(remote.restore("latest", "first", &[]).out.starts_with("restored 1 keys"));
+
+    // The next run knows what is left to do.
+    drop(node);
+    remote.set_fault("");
+    let node = remote.node();
+    until("the older one goes", || remote.names() == ["auto-2"]);
+    assert!(health(&node).starts_with("OK") && has_metric(&node, "uploads_total 1"));
+
+    let kept = remote.restore("auto-2", "kept", &[]);
+    assert!(kept.status.success(), "{kept:?}");
+    let data = remote.path("kept").display().to_string();
+    let restored = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
+    assert_eq!(restored.connect().ask("GET key"), bulk("second"));
+
+    assert!(spoil(&remote.path("store"), b"second"));
+    let rotten = remote.restore("auto-2", "rotten", &[]);
+    assert!(rotten.err.contains("has changed since it was sent"), "{rotten:?}");
+    let names = ["rotten", "rotten.restoring", "rotten.fetching", "kept.fetching"];
+    assert!(names.iter().all(|name| !remote.path(name).exists()));
+}
+
+/// A copy that equals the node's files is worth little if these have rotted.
+#[test]
+fn rotten_snapshot_replaces_no_sound_one() {
+    let remote = Remote::new();
+    let node = remote.node();
+    let mut client = node.connect();
+    assert_eq!(client.ask("SET key precious"), ok());
+    client.ask("GRIDKV SNAPSHOT auto-1");
+    until("it is sent", || has_metric(&node, "uploads_total 1"));
+    remote.set_fault("exit 1");
+    assert_eq!(client.ask("SET key fragile"), ok());
+    let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
+    assert!(spoil(path.as_ref(), b"fragile"));
+    remote.set_fault("");
+    let told = "DEGRADED: snapshot auto-2 was sent with damaged records";
+    until("it is sent", || {
+        health(&node).starts_with(told) && has_metric(&node, "uploads_waiting 0")
+    });
+    assert_eq!(remote.names(), ["auto-1", "auto-2"]);
+    let restored = remote.restore("latest", "new", &[]);
+    assert!(restored.out.contains("passed over") && restored.out.contains("restored 1 keys"));
+}
+
+/// Clients cannot choose the command or see its arguments, and one that hangs holds up neither them nor the node's end.
+#[test]
+fn upload_command_is_kept_from_clients() {
+    let remote = Remote::new();
+    remote.set_fault("echo \"no entry for $1, $GRIDKV_STORAGE.\" >&2; exit 1");
+    let mut node = remote.node();
+    let mut client = node.connect();
+    for name in ["snapshot-to", "snapshot_to"] {
+        assert!(matches!(client.ask(&format!("CONFIG SET {name} command:id")), Value::Error(_)));
+    }
+    client.ask("GRIDKV SNAPSHOT one");
+    let line = node.wait_for_line("snapshot one was not sent");
+    assert!(line.to_string().contains("no entry for ***, ."), "{line}");
+    let config = run(command(&["config", "--snapshot-to", &remote.target])).out;
+    let cmdline = format!("{:?}", client.ask("CONFIG GET *"));
+    let told = [node.lines.join("\n"), health(&node), config, cmdline];
+    assert!(told.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{told:?}");
+
+    remote.set_fault("touch hangs; sleep 9999");
+    until("it is tried again", || remote.path("hangs").exists());
+    assert_eq!(client.ask("SET key value"), ok());
+    node.signal(rustix::process::Signal::TERM);
+    assert!(node.wait().success());
+
+    let refused =
+        run(command(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]));
+    assert!(refused.err.contains("snapshots need a store on disk"), "{refused:?}");
+}
+
+/// The schedule takes snapshots of all members together, and a new cluster restores one from the store.
+#[test]
+fn scheduled_snapshot_of_cluster_restores_from_store() {
+    let remote = Remote::new();
+    let mut old = Cluster::start(3, &Spec::file().with("--shards 2 --replicas 2"));
+    let mut client = old.members[0].connect();
+    (0..100).for_each(|key| assert_eq!(client.ask(&format!("SET key:{key} value")), ok()));
+    for member in &mut old.members {
+        member.terminate();
+        let options = ["--snapshot-every", "2s", "--snapshot-to", &remote.target];
+        member.arguments.extend(options.map(str::to_owned));
+    }
+    old.start_all();
+    until("one is whole", || remote.listed().iter().any(|it| it.ends_with("3 parts  whole")));
+    // Without a member the schedule goes on, and `latest` passes over what it takes.
+    old.members[2].kill();
+    old.members[0].wait_for_log(&["not one of all members", "n3 does not answer"]);
+    old.members[0].wait_for_log(&["snapshot taken"]);
+    old.members[..2].iter_mut().for_each(Member::kill);
+
+    let (mut new, members) = newcomers(2);
+    let at = ["--at", remote.target.as_str()];
+    let planned =
+        plan(&members, "plan", &[&at[..], &["--from", "latest", "--replicas", "1"]].concat());
+    for (member, scratch) in new.members.iter().zip(["0", "1GiB"]) {
+        let restored = restore(member, &planned, &[&at[..], &["--scratch", scratch]].concat());
+        assert!(restored.status.success(), "{restored:?}");
+    }
+    new.start_all();
+    new.wait_until_ready();
+    let mut client = new.members[1].connect();
+    (0..100).for_each(|key| assert_eq!(client.ask(&format!("GET key:{key}")), bulk("value")));
+}
