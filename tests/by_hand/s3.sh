@@ -1,0 +1,108 @@
+#!/usr/bin/env bash
+# Snapshots in a store that speaks S3: sent, checked, removed when old, and restored, alone and by a plan.
+#
+#   cargo build --features s3 && tests/by_hand/s3.sh target/debug/gridkv
+#
+# Needs `weed` of SeaweedFS, which is the store and checks signatures, `rclone`, `redis-cli` and `curl`.
+set -euo pipefail
+gridkv=$(realpath "${1:?the program gridkv, built with the feature s3}")
+dist=$(cd "$(dirname "$0")/../../engine/dist" && pwd)
+place=$(mktemp -d)
+cd "$place"
+trap 'kill -9 $(jobs -p) 2>/dev/null; wait 2>/dev/null; rm -rf "$place"' EXIT
+
+export AWS_ACCESS_KEY_ID=trial-access AWS_SECRET_ACCESS_KEY=trial-secret AWS_REGION=us-east-1
+export AWS_ENDPOINT=http://127.0.0.1:18333 AWS_ALLOW_HTTP=true
+export RCLONE_CONFIG=/dev/null RCLONE_CONFIG_S3_TYPE=s3 RCLONE_CONFIG_S3_PROVIDER=SeaweedFS
+export RCLONE_CONFIG_S3_ENV_AUTH=true RCLONE_CONFIG_S3_ENDPOINT=$AWS_ENDPOINT
+unset AWS_CA_BUNDLE
+
+eventually() {
+    for _ in $(seq 600); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    tail -n 5 ./*.log
+    echo "FAILED: $*" >&2
+    exit 1
+}
+# node NUMBER DIRECTORY [OPTION ...]
+node() {
+    "$gridkv" --cores 1 --listen "127.0.0.1:1770$1" --admin "127.0.0.1:1771$1" --data "${@:2}" 2>>"$2.log" &
+    nodes[$1]=$!
+}
+stop() { kill "${nodes[@]}" && wait "${nodes[@]}" && nodes=(); }
+ready() { curl -fs "127.0.0.1:1771$1/readyz"; }
+has() { curl -fs "127.0.0.1:1771$1/metrics" | grep -x "gridkv_snapshot_$2"; }
+lists() { [ "$("$gridkv" snapshots --at "$1" | awk '/whole$/ { sub(/\..*/, ""); print }' | xargs)" = "$2" ]; }
+fill() { seq 1000 | sed "s/.*/SET key:& $2/" | redis-cli -p "1770$1" >/dev/null; }
+holds() { [ "$(seq 1000 | sed 's/^/GET key:/' | redis-cli -p "1770$1" | grep -cx "$2")" = 1000 ]; }
+take() { "$gridkv" snapshot "$1" --node 127.0.0.1:17701 "${@:2}" >/dev/null; }
+
+echo "{\"identities\": [{\"name\": \"trial\", \"actions\": [\"Admin\", \"Read\", \"Write\", \"List\"], \"credentials\":
+    [{\"accessKey\": \"$AWS_ACCESS_KEY_ID\", \"secretKey\": \"$AWS_SECRET_ACCESS_KEY\"}]}]}" >users.json
+mkdir store
+weed server -dir store -ip 127.0.0.1 -ip.bind 127.0.0.1 -master.port 19333 -volume.port 18080 -filer.port 18888 \
+    -master.volumeSizeLimitMB 512 -volume.max 50 -s3 -s3.port 18333 -s3.config users.json >store.log 2>&1 &
+store=$!
+eventually rclone mkdir s3:backups
+eventually rclone touch s3:backups/probe
+
+echo "a wrong key is told, and not shown"
+at=s3://backups/some/where
+AWS_SECRET_ACCESS_KEY=wrong-secret node 1 alone --snapshot-to $at
+eventually ready 1
+fill 1 first && take auto-1
+eventually has 1 'upload_failing 1'
+grep -m1 SignatureDoesNotMatch alone.log
+if grep -e wrong-secret -e trial-access alone.log; then exit 1; fi
+stop
+
+echo "the next run sends it, and a larger one; two are kept"
+node 1 alone --snapshot-to $at --snapshot-to-keep 2 --snapshot-to-timeout 20s
+eventually lists $at auto-1
+for n in $(seq 8); do head -c 15000000 /dev/urandom | redis-cli -p 17701 -x SET "large:$n" >/dev/null; done
+fill 1 second && take auto-2 && eventually lists $at 'auto-1 auto-2'
+
+echo "a store that stands still delays no client, and loses no snapshot"
+kill -STOP $store
+fill 1 third && take auto-3
+eventually has 1 'upload_failing 1'
+holds 1 third
+kill -CONT $store
+eventually lists $at 'auto-2 auto-3'
+eventually has 1 'upload_failing 0'
+[ "$(rclone lsf -R s3:backups --files-only | grep -c auto-1)" = 0 ]
+stop
+"$gridkv" restore --at $at --from latest --data latest
+node 1 latest
+eventually ready 1
+holds 1 third
+stop
+
+echo "a file that has changed in the store is refused"
+file=s3:backups/$(rclone lsf -R s3:backups --files-only | grep 'auto-2.*log' | sed -n 1p)
+rclone cat "$file" | tr f g >changed && rclone copyto --ignore-times changed "$file"
+if "$gridkv" restore --at $at --from auto-2 --data changed-data; then exit 1; fi
+
+echo "three members send, one of them through rclone, and four restore at the same time"
+at=s3://backups/cluster
+member() { node "$1" "$2$1" --node-id "$2$1" --cluster "127.0.0.1:1772$1" --segment 1MiB "${@:3}"; }
+member 1 old --bootstrap --snapshot-to $at
+member 2 old --join 127.0.0.1:17721 --snapshot-to $at
+member 3 old --join 127.0.0.1:17721 --snapshot-to "command:$dist/to-rclone.sh s3:backups/cluster"
+settled() { [ "$("$gridkv" status --node 127.0.0.1:17701 | grep -c 'alive.*100.0%')" = 3 ]; }
+eventually settled && eventually ready 2 && eventually ready 3
+fill 1 shared && take nightly --cluster
+eventually lists $at nightly
+eventually has 3 'uploads_waiting 0' && has 3 'upload_failures_total 0'
+stop
+for n in 1 2 3 4; do
+    echo "new$n 127.0.0.1:1772$n $("$gridkv" keygen "key$n" | sed -n 's/public key //p')"
+done >members
+"$gridkv" plan --at $at --from nightly --members members --out plan
+seq 4 | xargs -P4 -I{} "$gridkv" restore --at $at --plan plan --identity key{} --data new{}
+for n in 1 2 3 4; do member $n new; done
+for n in 1 2 3 4; do eventually ready $n && holds $n shared || exit 1; done
+stop
+echo "all is well"
