@@ -18,7 +18,7 @@ pub trait Clock: std::fmt::Debug {
         self.monotonic()
     }
 
-    /// Processor time of the core since any fixed moment. Only long scripts read it.
+    /// Processor time of the core since any fixed moment. Only long scripts and transactions read it.
     fn processor(&self) -> Duration;
 }
 

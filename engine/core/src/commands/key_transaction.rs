@@ -8,6 +8,7 @@ use gridkv_cluster::{NodeId, Timestamp, Version};
 use super::failure::Failure;
 use super::scope::{Rights, TransactionScope, run_request};
 use super::table::command_of;
+use super::time_limit::TimeLimit;
 use super::{Command, KeyCall, text};
 use crate::acl::User;
 use crate::error::Error;
@@ -18,7 +19,8 @@ use crate::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// The replicas of a key agree on a transaction as one change, which its core finds out in one step.
+/// The replicas of a key agree on a transaction as one change, which its core finds out in one step. This bounds its
+/// processor time.
 const TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Comes before the user whose rights the scripts of a transaction have.
@@ -149,9 +151,10 @@ fn run_requests(
 ) -> Result<Vec<u8>> {
     let mut scope =
         TransactionScope::shard(shard).with_rights_of(user.map(|user| -> &dyn Rights { user }));
-    let deadline = scope.effort().clock().monotonic() + TIME_MAX;
+    let limit = TimeLimit::new(TIME_MAX);
+    limit.start(&**scope.effort().clock());
     for request in requests {
-        if scope.effort().clock().monotonic() > deadline {
+        if limit.is_reached(&**scope.effort().clock()) {
             let text = "ERR in a cluster a transaction on one key may take 50 ms: this one took longer, and changed nothing";
             return Err(Failure::text(text));
         }

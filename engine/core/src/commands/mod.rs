@@ -36,6 +36,8 @@ pub mod scope;
 #[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
+#[cfg(feature = "commands")]
+pub(crate) mod time_limit;
 
 use std::fmt;
 

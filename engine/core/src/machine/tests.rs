@@ -12,7 +12,7 @@ use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
 
 use super::*;
-use crate::clock::ManualClock;
+use crate::clock::{Clock, ManualClock};
 use crate::commands::{Command, table};
 use crate::request::RequestHeader;
 use crate::resp::Protocol;
@@ -32,6 +32,10 @@ fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
 }
 
 fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
+    core_with_clock(id, disk, Rc::new(ManualClock::default()))
+}
+
+fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>) -> Core {
     let options = Options {
         token_key: token_key(),
         range: ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count),
@@ -67,7 +71,7 @@ fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
             changed: Rc::default(),
         },
         waiting_bytes_max: usize::MAX,
-        clock: Rc::new(ManualClock::default()),
+        clock,
         replication: None,
     });
     core.shards.set_now(NOW.wall);
@@ -280,6 +284,41 @@ fn set_that_has_expired_reads_no_record() {
     command.run_part(shard, token, &words, &mut Vec::new(), Protocol::Resp2);
     let effect = shard.end_dry_run();
     assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
+}
+
+/// The clocks of a thread that waits for a processor all the time.
+#[derive(Debug)]
+struct Starved(ManualClock);
+
+impl Clock for Starved {
+    fn wall(&self) -> WallTime {
+        self.0.wall()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.monotonic()
+    }
+
+    fn processor(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+/// A busy machine, or a pause of the process, does not fail a short MULTI in a cluster.
+#[test]
+fn block_on_a_key_counts_processor_time() {
+    let reply = |clock| {
+        let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
+        let (_, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
+        let command = table::command_of(words[0], || Some(words[1])).unwrap();
+        let (shard, mut out) = (core.shards.of(token), Vec::new());
+        shard.begin_dry_run(DryRun::known(None, Version::ZERO));
+        command.run_part(shard, token, &words, &mut out, Protocol::Resp2);
+        String::from_utf8(out).unwrap()
+    };
+    let slow = || ManualClock { step: Duration::from_millis(100), ..ManualClock::default() };
+    assert_eq!(reply(Rc::new(Starved(slow()))), "*2\r\n:1\r\n:2\r\n");
+    assert!(reply(Rc::new(slow())).starts_with("ERR in a cluster a transaction on one key"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mlua::Error;
 
 use crate::clock::Clock;
+use crate::commands::time_limit::TimeLimit;
 
 /// Processor time after which a script is aborted. The interpreter asks at each step back of a loop, each call and
 /// within patterns; what lies between two of these is bounded by the memory of a script.
@@ -18,31 +19,24 @@ const BYTES_MAX: usize = 64 << 20;
 
 pub(super) const TOO_MUCH_MEMORY: &str = "ERR the script needs too much memory";
 
-/// Time that counts as processor time unseen. Reading that clock is a system call, which costs more than most scripts.
-const UNCHECKED: Duration = Duration::from_millis(2);
-
 /// What is left of one script's share.
 #[derive(Debug)]
 pub(super) struct Budget {
     clock: RefCell<Rc<dyn Clock>>,
-    /// The monotonic time of the next look at the processor time.
-    look_at: Cell<Duration>,
-    /// The processor time at which the script is aborted, from the first look on.
-    deadline: Cell<Option<Duration>>,
+    time: TimeLimit,
     bytes: Cell<usize>,
 }
 
 impl Budget {
     pub(super) fn new(clock: &Rc<dyn Clock>) -> Self {
         let clock = RefCell::new(Rc::clone(clock));
-        Self { clock, look_at: Cell::default(), deadline: Cell::default(), bytes: Cell::new(0) }
+        Self { clock, time: TimeLimit::new(TIME_MAX), bytes: Cell::new(0) }
     }
 
     /// Called when a script begins.
     pub(super) fn renew(&self, clock: &Rc<dyn Clock>) {
         self.clock.replace(Rc::clone(clock));
-        self.look_at.set(clock.coarse() + UNCHECKED);
-        self.deadline.set(None);
+        self.time.start(&**clock);
         self.bytes.set(BYTES_MAX);
     }
 
@@ -57,24 +51,15 @@ impl Budget {
         Ok(())
     }
 
-    /// Checks the time. A thread that other programs keep from running is not at fault.
+    /// Checks the time.
     ///
     /// # Errors
     ///
     /// When the script has taken too long; from then on at each call.
     pub(super) fn check_time(&self) -> Result<(), Error> {
-        let clock = self.clock.borrow();
-        let now = clock.coarse();
-        if now < self.look_at.get() {
-            return Ok(());
-        }
-        let taken = clock.processor();
-        let deadline = self.deadline.get().unwrap_or_else(|| taken + TIME_MAX - UNCHECKED);
-        self.deadline.set(Some(deadline));
-        if taken >= deadline {
+        if self.time.is_reached(&**self.clock.borrow()) {
             return Err(Error::runtime("ERR the script takes too long: nothing of it was done"));
         }
-        self.look_at.set(now + (deadline - taken));
         Ok(())
     }
 }
