@@ -3,7 +3,6 @@
 //! Each client has its own keys and its own counter, and one outstanding request. A client whose
 //! node does not answer, or refuses, goes to the next of its nodes.
 
-use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -13,12 +12,10 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::book::{Book, Fate};
+use super::caller::{Caller, Told};
 use super::member::Endpoint;
-use crate::client::{Client, End, encode, ok, value};
+use crate::client::{Client, ok};
 
-/// Time after which a client without an answer gives its connection up. It is longer than a node
-/// needs to report that the others do not answer.
-const PATIENCE: Duration = Duration::from_secs(4);
 /// Pause of a client after a refusal.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -64,8 +61,17 @@ pub struct Counter {
 }
 
 impl Counter {
+    /// Notes an increment with an unknown outcome.
+    pub fn doubt(&mut self) {
+        self.unknown += 1;
+    }
+
     /// Checks a value; `is_own` if it is the reply to an increment.
-    fn see(&mut self, number: i64, is_own: bool) -> Result<(), String> {
+    ///
+    /// # Errors
+    ///
+    /// When the counter may not have this value.
+    pub fn see(&mut self, number: i64, is_own: bool) -> Result<(), String> {
         let found = u64::try_from(number).map_err(|_| format!("a counter is {number}"))?;
         if is_own {
             self.done += 1;
@@ -111,9 +117,7 @@ impl Load {
             let pulse = Arc::new(Pulse::default());
             let mut client = LoadClient {
                 account,
-                endpoints: endpoints.clone(),
-                current: 0,
-                connection: None,
+                caller: Caller::new(endpoints.clone(), None),
                 rng: rng.fork(),
                 pulse: Arc::clone(&pulse),
                 failing_since: None,
@@ -193,21 +197,10 @@ impl Drop for Load {
 
 struct LoadClient {
     account: Account,
-    endpoints: Vec<Endpoint>,
-    current: usize,
-    connection: Option<Client>,
+    caller: Caller,
     rng: Rng,
     pulse: Arc<Pulse>,
     failing_since: Option<Instant>,
-}
-
-/// The outcome of a request.
-enum Told {
-    Value(Value),
-    Refused,
-    Unknown,
-    /// It was not sent.
-    Nobody,
 }
 
 impl LoadClient {
@@ -233,8 +226,8 @@ impl LoadClient {
                 Fate::Done
             }
             Told::Value(other) => return Err(format!("{name}: answered with {other:?}")),
-            Told::Refused | Told::Nobody => Fate::Refused,
-            Told::Unknown => Fate::Unknown,
+            Told::Refused(_) => Fate::Refused,
+            Told::Unknown(_) => Fate::Unknown,
         };
         self.account.book.end(key, write, fate);
         Ok(())
@@ -246,7 +239,7 @@ impl LoadClient {
             Told::Value(Value::Null) => self.account.book.check(key, None, false),
             Told::Value(Value::Bulk(bytes)) => self.account.book.check(key, Some(&bytes), false),
             Told::Value(other) => Err(format!("{name}: GET is answered with {other:?}")),
-            Told::Refused | Told::Unknown | Told::Nobody => Ok(()),
+            Told::Refused(_) | Told::Unknown(_) => Ok(()),
         }
     }
 
@@ -259,25 +252,24 @@ impl LoadClient {
                 seen.map_err(|wrong| format!("{name}: {wrong}"))
             }
             Told::Value(other) => Err(format!("{name}: INCR is answered with {other:?}")),
-            Told::Unknown => {
-                self.account.counter.unknown += 1;
+            Told::Unknown(_) => {
+                self.account.counter.doubt();
                 Ok(())
             }
-            Told::Refused | Told::Nobody => Ok(()),
+            Told::Refused(_) => Ok(()),
         }
     }
 
     fn ask(&mut self, words: &[&[u8]]) -> Told {
         let asked_at = Instant::now();
-        let told = self.try_ask(words);
-        if matches!(told, Told::Value(_)) {
-            self.note_success();
-        } else {
+        let told = self.caller.ask(words);
+        if let Told::Refused(why) | Told::Unknown(why) = &told {
+            self.pulse.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(why);
             self.pulse.row.store(0, Ordering::Release);
             self.failing_since.get_or_insert(asked_at);
-            self.current += 1;
-            self.connection = None;
             std::thread::sleep(PAUSE);
+        } else {
+            self.note_success();
         }
         told
     }
@@ -286,36 +278,6 @@ impl LoadClient {
         self.pulse.row.fetch_add(1, Ordering::AcqRel);
         if let Some(since) = self.failing_since.take() {
             self.account.outages.push((since, Instant::now()));
-        }
-    }
-
-    fn try_ask(&mut self, words: &[&[u8]]) -> Told {
-        if self.connection.is_none() {
-            let endpoint = &self.endpoints[self.current % self.endpoints.len()];
-            let connected = endpoint.address().map(Client::try_connect);
-            let Some(Ok(connection)) = connected else { return Told::Nobody };
-            if connection.stream().set_read_timeout(Some(PATIENCE)).is_err() {
-                return Told::Nobody;
-            }
-            self.connection = Some(connection);
-        }
-        let connection = self.connection.as_mut().expect("it was just made");
-        if connection.stream().write_all(&encode(words)).is_err() {
-            return Told::Unknown;
-        }
-        let reply: Result<Vec<u8>, End> = connection.try_reply_bytes();
-        match reply.map(|bytes| value(&bytes)) {
-            Ok(Value::Error(text)) => {
-                let mut refusal = self.pulse.refusal.lock().unwrap_or_else(PoisonError::into_inner);
-                *refusal = String::from_utf8_lossy(&text).into_owned();
-                if text.starts_with(b"NOQUORUM") || text.starts_with(b"LOADING") {
-                    Told::Refused
-                } else {
-                    Told::Unknown
-                }
-            }
-            Err(_) => Told::Unknown,
-            Ok(reply) => Told::Value(reply),
         }
     }
 }

@@ -10,6 +10,7 @@
 //! Each node has its own address on the loopback network, not only its own port, like nodes on several machines.
 
 pub mod book;
+pub mod caller;
 pub mod load;
 pub mod member;
 pub mod rounds;
