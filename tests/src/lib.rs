@@ -9,6 +9,7 @@
 //! | talk to a node byte by byte | [`client::Client`] |
 //! | kill a node repeatedly | [`durability`] |
 //! | run a cluster of processes and break it | [`cluster`] |
+//! | delay, lose and cut what nodes send each other | [`network`] |
 //! | fill a port with strangers | [`crowd::Crowd`] |
 //! | give a node a disk that only works on command | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
@@ -30,6 +31,7 @@ pub mod durability;
 pub mod fragile;
 pub mod gated;
 pub mod model;
+pub mod network;
 pub mod node;
 pub mod process;
 pub mod program;

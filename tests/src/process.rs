@@ -1,11 +1,49 @@
-//! Figures about a process from `/proc`, and messages on standard error.
+//! Figures about a process from `/proc`, tools of the system, and messages.
 
 use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 /// Prints a line on standard error.
 pub fn say(line: &str) {
     // Without standard error there is no place to print it.
     let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// Prints a line on standard output.
+pub fn tell(line: &str) {
+    // Without standard output there is no place to print it.
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// A flag that Ctrl-C and `SIGTERM` set, for programs that have namespaces or mounts to remove before they end.
+///
+/// # Panics
+///
+/// When the signals cannot be caught.
+#[must_use]
+pub fn interruption() -> Arc<AtomicBool> {
+    let flag = Arc::default();
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::clone(&flag)).expect("the signal can be caught");
+    }
+    flag
+}
+
+/// Runs a tool of the system, and returns its output.
+///
+/// # Errors
+///
+/// The command and its complaint, when it is absent or fails.
+pub fn tool(words: &[&str]) -> Result<String, String> {
+    let output = std::process::Command::new(words[0]).args(&words[1..]).output();
+    let output = output.map_err(|error| format!("{}: {error}", words[0]))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    Err(format!("{}: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 /// The resident set of a process, in bytes.

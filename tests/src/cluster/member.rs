@@ -74,6 +74,20 @@ impl Member {
         Self { name, address, data, arguments, host, wrapper, endpoint, program, seen_lines: 0 }
     }
 
+    /// Gives an option, such as `--cores`, another value from its next start on.
+    pub fn set(&mut self, option: &str, value: &str) {
+        match self.arguments.iter().position(|it| it == option) {
+            Some(at) => value.clone_into(&mut self.arguments[at + 1]),
+            None => self.arguments.extend([option, value].map(str::to_owned)),
+        }
+    }
+
+    /// Gives it another address for other nodes from its next start on.
+    pub fn move_to(&mut self, address: SocketAddr) {
+        self.address = address;
+        self.set("--cluster", &address.to_string());
+    }
+
     /// Starts it, without waiting.
     ///
     /// # Panics

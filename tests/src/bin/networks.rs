@@ -1,0 +1,44 @@
+//! The program `networks`: prints what each consistency level costs when packets are late or lost.
+
+#![forbid(unsafe_code)]
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Arg, Command, value_parser};
+use gridkv_tests::network::costs::{Options, run};
+use gridkv_tests::process::{interruption, say, tell};
+
+fn main() -> ExitCode {
+    let matches = command().get_matches();
+    let text = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
+    let number = |name| *matches.get_one::<u64>(name).expect("it has a default");
+    let options = Options {
+        duration: Duration::from_secs(number("seconds")),
+        seed: number("seed"),
+        transport: text("transport"),
+        only: text("only"),
+    };
+    tell(&format!("{}: {options:?}\n", gridkv_tests::program::path().display()));
+    match run(&options, &interruption(), tell) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            say(&format!("FAILED: {failure}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn command() -> Command {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).help(help)
+    };
+    let seconds = option("seconds", "N", "time for each network").default_value("30");
+    let seed = option("seed", "N", "decides which packets are hit").default_value("1");
+    Command::new("networks")
+        .about("Measures GET, SET and INCR at each level on bad networks. Needs root and iproute2.")
+        .arg(seconds.value_parser(value_parser!(u64).range(1..)))
+        .arg(seed.value_parser(value_parser!(u64)))
+        .arg(option("transport", "NAME", "tcp or quic").default_value("tcp"))
+        .arg(option("only", "TEXT", "measures only the networks with this in their names"))
+}

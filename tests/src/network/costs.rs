@@ -1,0 +1,308 @@
+//! What each consistency level costs on bad networks: the table of `engine/docs/consistency.md`.
+//!
+//! Three nodes `a`, `b` and `c` keep their keys in memory, so no disk counts. Clients of all levels ask one of them at the
+//! same time, each with one request at a time. Every `SET` has a key of its own. After each network the links are healed, and
+//! all that was acknowledged must be there.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use gridkv_core::resp::Value;
+
+use super::{Conditions, Network};
+use crate::client::{ok, text};
+use crate::cluster::book::{Book, Fate};
+use crate::cluster::caller::{Caller, Told};
+use crate::cluster::load::Counter;
+use crate::cluster::{Cluster, Endpoint, Spec};
+
+const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
+const COMMANDS: [&str; 3] = ["GET", "SET", "INCR"];
+const CLIENTS_PER_LEVEL: usize = 4;
+/// Shortest time between the beginnings of two requests of a client.
+const PACE: Duration = Duration::from_millis(50);
+/// Counters of a client: so many that each node leads some of them.
+const COUNTER_COUNT: usize = 16;
+const VALUE_LEN: usize = 1_000;
+/// Time for which a healed cluster may refuse a read.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+const A: usize = 0;
+const C: usize = 2;
+
+/// The options of a measurement.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Time for each network.
+    pub duration: Duration,
+    /// The seed of the links and the clients.
+    pub seed: u64,
+    /// The transport between the nodes.
+    pub transport: String,
+    /// Only networks with this text in their names are measured.
+    pub only: String,
+}
+
+/// A network's name, the node that is asked, and the conditions by sender and receiver.
+type Case = (&'static str, usize, fn(usize, usize) -> Conditions);
+
+const CASES: [Case; 11] = [
+    ("undisturbed", A, |_, _| Conditions::default()),
+    ("round trips of 10 ms", A, |_, _| Conditions::delayed(5)),
+    ("10 ms, and up to 20 ms of jitter each way", A, |_, _| Conditions {
+        jitter: Duration::from_millis(20),
+        ..Conditions::delayed(5)
+    }),
+    ("10 ms, 10 % reordered", A, |_, _| Conditions { reordering: 0.1, ..Conditions::delayed(5) }),
+    ("10 ms, 1 % lost", A, |_, _| Conditions { loss: 0.01, ..Conditions::delayed(5) }),
+    ("10 ms, 10 % lost", A, |_, _| Conditions { loss: 0.1, ..Conditions::delayed(5) }),
+    ("10 ms, 1 Mbit/s", A, |_, _| Conditions {
+        bits_per_second: Some(1_000_000),
+        ..Conditions::delayed(5)
+    }),
+    ("another node is 80 ms away", A, far),
+    ("this node is 80 ms away", C, far),
+    ("one-way cut to one other node", A, |from, to| cut_if((from, to) == (A, C))),
+    ("one-way cut to both others", A, |from, _| cut_if(from == A)),
+];
+
+fn far(from: usize, to: usize) -> Conditions {
+    Conditions::delayed(if from == C || to == C { 40 } else { 0 })
+}
+
+fn cut_if(is_cut: bool) -> Conditions {
+    if is_cut { Conditions::cut() } else { Conditions::default() }
+}
+
+/// Measures all networks, and tells the table line by line, in Markdown.
+///
+/// # Errors
+///
+/// When there can be no network, a reply is wrong, an acknowledged write is lost, or `interrupted` is set.
+pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Result<(), String> {
+    let mut rng = Rng::with_seed(options.seed);
+    let mut network = Network::build(3, rng.u64(..))?;
+    // The timeout is the program's default, for which the table is meant.
+    let spec = Spec::memory().with("--request-timeout 1s --pinned false --transport");
+    let mut cluster = Cluster::planned(3, &spec.with(&options.transport));
+    for (place, member) in cluster.members.iter_mut().enumerate() {
+        network.place(member, place)?;
+    }
+    let first = cluster.members[A].address.to_string();
+    cluster.members[1..].iter_mut().for_each(|member| member.set("--join", &first));
+    cluster.start_all();
+    tell(&format!("| network | | `{}` |\n|---|---|---:|---:|---:|---:|", LEVELS.join("` | `")));
+    let (mut numbers, mut done_count, mut fewest) = (0.., 0, usize::MAX);
+    for (name, asked, conditions) in CASES.iter().filter(|it| it.0.contains(&options.only)) {
+        cluster.wait_until_whole();
+        cluster.wait_until_ready();
+        let endpoint = cluster.members[*asked].endpoint();
+        let levels = LEVELS.iter().flat_map(|level| [level; CLIENTS_PER_LEVEL]);
+        let asker = |(level, number)| Asker::new(&endpoint, level, number, options, rng.fork());
+        let mut askers: Vec<Asker> = levels.copied().zip(&mut numbers).map(asker).collect();
+        network.set_all(conditions);
+        let ends_at = Instant::now() + options.duration;
+        let is_over = || Instant::now() > ends_at || interrupted.load(Ordering::Relaxed);
+        each(&mut askers, |asker| asker.work(&is_over)).map_err(|it| format!("{name}: {it}"))?;
+        if interrupted.load(Ordering::Relaxed) {
+            return Err("interrupted".to_owned());
+        }
+        network.heal();
+        let other = cluster.members[1].endpoint();
+        each(&mut askers, |asker| asker.verify(&other)).map_err(|it| format!("{name}: {it}"))?;
+        done_count += askers.iter().map(Asker::written_count).sum::<usize>();
+        for (index, command) in COMMANDS.iter().enumerate() {
+            let cells = askers.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::of(it, index));
+            let cells: Vec<Cell> = cells.collect();
+            fewest = cells.iter().map(Cell::count).fold(fewest, usize::min);
+            let cells: Vec<String> = cells.iter().map(Cell::text).collect();
+            let name = if index == 0 { name } else { "" };
+            tell(&format!("| {name} | `{command}` | {} |", cells.join(" | ")));
+        }
+    }
+    if fewest == usize::MAX {
+        return Err(format!("no network has `{}` in its name", options.only));
+    }
+    tell(&format!(
+        "\nMilliseconds, p50 / p99 of the requests that succeeded; at least {fewest} requests in each cell.\n\
+         {} packets were lost. {done_count} writes were acknowledged, and all of them are there.",
+        network.lost_count()
+    ));
+    Ok(())
+}
+
+/// Does something for all clients at the same time.
+fn each(
+    askers: &mut [Asker],
+    work: impl Fn(&mut Asker) -> Result<(), String> + Sync,
+) -> Result<(), String> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = askers.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
+        threads.into_iter().try_for_each(|it| it.join().expect("a client does not panic"))
+    })
+}
+
+/// The requests of one command at one level.
+#[derive(Clone, Debug, Default)]
+struct Cell {
+    /// Of those that succeeded.
+    times: Vec<Duration>,
+    failed_count: usize,
+}
+
+impl Cell {
+    fn of(askers: &[Asker], command: usize) -> Self {
+        let cells = || askers.iter().map(|asker| &asker.cells[command]);
+        let mut times: Vec<_> = cells().flat_map(|cell| &cell.times).copied().collect();
+        times.sort_unstable();
+        Self { times, failed_count: cells().map(|cell| cell.failed_count).sum() }
+    }
+
+    fn count(&self) -> usize {
+        self.times.len() + self.failed_count
+    }
+
+    fn text(&self) -> String {
+        if self.times.is_empty() {
+            return "all fail".to_owned();
+        }
+        let [median, tail] = [50, 99].map(|percent| {
+            let time = self.times[self.times.len() * percent / 100].as_secs_f64() * 1e3;
+            format!("{time:.*}", usize::from(time < 9.95))
+        });
+        match 100.0 * self.failed_count as f64 / self.count() as f64 {
+            0.0 => format!("{median} / {tail}"),
+            share => format!("{median} / {tail}, {share:.1} % fail"),
+        }
+    }
+}
+
+/// A client, with what it has written and measured.
+struct Asker {
+    caller: Caller,
+    level: &'static str,
+    rng: Rng,
+    book: Book,
+    /// Number of the keys of its book that it has tried to write.
+    key_count: usize,
+    counters: [Counter; COUNTER_COUNT],
+    cells: [Cell; 3],
+}
+
+impl Asker {
+    fn new(to: &Endpoint, level: &'static str, number: u16, options: &Options, rng: Rng) -> Self {
+        let key_count_max = options.duration.div_duration_f64(PACE) as usize + 1;
+        Self {
+            caller: Caller::new(vec![to.clone()], Some(level)),
+            level,
+            rng,
+            book: Book::new(number, key_count_max),
+            key_count: 0,
+            counters: Default::default(),
+            cells: Default::default(),
+        }
+    }
+
+    fn written_count(&self) -> usize {
+        self.cells[1..].iter().map(|cell| cell.times.len()).sum()
+    }
+
+    fn counter_name(&self, index: usize) -> String {
+        format!("{}:count", self.book.key_name(index))
+    }
+
+    fn work(&mut self, is_over: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
+        for step in [Self::set, Self::get, Self::increment].iter().cycle() {
+            // By chance, or all clients would ask at the same moments.
+            let next_at = Instant::now() + PACE + PACE.mul_f64(self.rng.f64() / 2.0);
+            if is_over() {
+                break;
+            }
+            step(self)?;
+            std::thread::sleep(next_at.saturating_duration_since(Instant::now()));
+        }
+        Ok(())
+    }
+
+    fn timed(&mut self, words: &[&[u8]]) -> Told {
+        let command = COMMANDS.iter().position(|it| it.as_bytes() == words[0]);
+        let cell = &mut self.cells[command.expect("the table has the command")];
+        let asked_at = Instant::now();
+        let told = self.caller.ask(words);
+        match told {
+            Told::Value(_) => cell.times.push(asked_at.elapsed()),
+            Told::Refused(_) | Told::Unknown(_) => cell.failed_count += 1,
+        }
+        told
+    }
+
+    fn set(&mut self) -> Result<(), String> {
+        let (key, (write, value)) = (self.key_count, self.book.begin(false, VALUE_LEN));
+        let (name, value) = (self.book.key_name(key), value.expect("it is no deletion"));
+        let fate = match self.timed(&[b"SET", name.as_bytes(), &value]) {
+            Told::Value(reply) if reply == ok() => Fate::Done,
+            Told::Value(other) => return Err(format!("{name}: SET is answered with {other:?}")),
+            Told::Refused(_) => Fate::Refused,
+            Told::Unknown(_) => Fate::Unknown,
+        };
+        self.book.end(key, write, fate);
+        self.key_count += 1;
+        Ok(())
+    }
+
+    fn get(&mut self) -> Result<(), String> {
+        let key = self.rng.usize(..self.key_count);
+        match self.timed(&[b"GET", self.book.key_name(key).as_bytes()]) {
+            // Only `one` does not promise to see the write.
+            Told::Value(reply) if self.level != "one" => self.check(key, &reply),
+            _ => Ok(()),
+        }
+    }
+
+    fn check(&mut self, key: usize, reply: &Value) -> Result<(), String> {
+        match reply {
+            Value::Null => self.book.check(key, None, false),
+            Value::Bulk(bytes) => self.book.check(key, Some(bytes), false),
+            other => Err(format!("GET is answered with {other:?}")),
+        }
+    }
+
+    fn increment(&mut self) -> Result<(), String> {
+        let index = self.rng.usize(..COUNTER_COUNT);
+        match self.timed(&[b"INCR", self.counter_name(index).as_bytes()]) {
+            Told::Value(Value::Integer(number)) => return self.counters[index].see(number, true),
+            Told::Value(other) => return Err(format!("INCR is answered with {other:?}")),
+            Told::Unknown(_) => self.counters[index].doubt(),
+            Told::Refused(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Reads all that it has written from all replicas: a write at `one` may be on one only.
+    fn verify(&mut self, endpoint: &Endpoint) -> Result<(), String> {
+        let mut caller = Caller::new(vec![endpoint.clone()], Some("all"));
+        for key in 0..self.key_count {
+            let reply = read(&mut caller, &self.book.key_name(key))?;
+            self.check(key, &reply)?;
+        }
+        for index in 0..COUNTER_COUNT {
+            let name = self.counter_name(index);
+            let number = text(&read(&mut caller, &name)?).parse().unwrap_or(0);
+            self.counters[index].see(number, false).map_err(|it| format!("{name}: {it}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads a key, as soon as the links have come back.
+fn read(caller: &mut Caller, name: &str) -> Result<Value, String> {
+    let began_at = Instant::now();
+    loop {
+        match caller.ask(&["GET", name]) {
+            Told::Value(reply) => return Ok(reply),
+            _ if began_at.elapsed() < PATIENCE => std::thread::sleep(PACE),
+            failure => return Err(format!("{name} cannot be read: {failure:?}")),
+        }
+    }
+}

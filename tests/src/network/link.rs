@@ -1,0 +1,131 @@
+//! One direction between two nodes: whether a packet arrives, and when. No I/O, and no clock.
+//!
+//! ```text
+//!   cut? lost? --> queue before the limit of bandwidth --> delay + jitter --> held back?
+//! ```
+//!
+//! Jitter keeps the order of packets, as the queues of routers do. Only packets that are held back are overtaken.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+
+/// Packets that would wait for longer before a limit of bandwidth are dropped, as by a router with a full buffer.
+const QUEUE_MAX: Duration = Duration::from_millis(100);
+/// Time for which a packet is held back.
+const HELD_FOR: Duration = Duration::from_millis(5);
+
+/// What happens to packets. By default, nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Conditions {
+    /// Share of the packets that are lost; 1 is a cut.
+    pub loss: f64,
+    /// Time that each packet takes.
+    pub delay: Duration,
+    /// Each takes up to so much longer, evenly spread.
+    pub jitter: Duration,
+    /// Share of the packets that are held back, so that later ones overtake them.
+    pub reordering: f64,
+    /// Limit of the bandwidth.
+    pub bits_per_second: Option<u32>,
+}
+
+impl Conditions {
+    /// No packet arrives.
+    #[must_use]
+    pub fn cut() -> Self {
+        Self { loss: 1.0, ..Self::default() }
+    }
+
+    /// Each packet takes so many milliseconds.
+    #[must_use]
+    pub fn delayed(milliseconds: u64) -> Self {
+        Self { delay: Duration::from_millis(milliseconds), ..Self::default() }
+    }
+}
+
+/// The state of a direction. Times count from any one moment.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) conditions: Conditions,
+    rng: Rng,
+    /// When the limit of bandwidth has let the last packet through.
+    free_at: Duration,
+    /// When the last packet arrives that was not held back.
+    arrives_at: Duration,
+}
+
+impl Link {
+    pub(super) fn new(rng: Rng) -> Self {
+        let conditions = Conditions::default();
+        Self { conditions, rng, free_at: Duration::ZERO, arrives_at: Duration::ZERO }
+    }
+
+    /// The time at which a packet arrives; `None` if it is lost.
+    pub(super) fn pass(&mut self, now: Duration, len: usize) -> Option<Duration> {
+        let Conditions { loss, delay, jitter, reordering, bits_per_second } = self.conditions;
+        if self.rng.f64() < loss {
+            return None;
+        }
+        let mut sent_at = now;
+        if let Some(rate) = bits_per_second {
+            if self.free_at > now + QUEUE_MAX {
+                return None;
+            }
+            sent_at = self.free_at.max(now) + Duration::from_secs(8 * len as u64) / rate;
+            self.free_at = sent_at;
+        }
+        let arrives_at = self.arrives_at.max(sent_at + delay + jitter.mul_f64(self.rng.f64()));
+        if self.rng.f64() < reordering {
+            return Some(arrives_at + HELD_FOR);
+        }
+        self.arrives_at = arrives_at;
+        Some(arrives_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// The arrivals of 10,000 packets of 1,000 bytes, of which one is sent each millisecond.
+    fn arrivals(conditions: Conditions, seed: u64) -> Vec<Duration> {
+        let mut link = Link { conditions, ..Link::new(Rng::with_seed(seed)) };
+        (0..10_000).filter_map(|number| link.pass(MS * number, 1_000)).collect()
+    }
+
+    #[test]
+    fn link_loses_its_share_by_its_seed() {
+        let lossy = Conditions { loss: 0.05, ..Conditions::default() };
+        assert!((9_400..9_600).contains(&arrivals(lossy, 1).len()));
+        assert_eq!(arrivals(lossy, 1), arrivals(lossy, 1));
+        assert_ne!(arrivals(lossy, 1), arrivals(lossy, 2));
+        assert!(arrivals(Conditions::cut(), 1).is_empty());
+    }
+
+    #[test]
+    fn jitter_delays_and_keeps_the_order() {
+        let found = arrivals(Conditions { jitter: 10 * MS, ..Conditions::delayed(40) }, 1);
+        let delays: Vec<_> = found.iter().zip(0..).map(|(at, number)| *at - MS * number).collect();
+        assert!(found.is_sorted());
+        assert!(delays.iter().all(|it| (40 * MS..=50 * MS).contains(it)));
+        assert!(delays.iter().any(|it| *it > 49 * MS));
+    }
+
+    #[test]
+    fn held_packets_are_overtaken() {
+        let found = arrivals(Conditions { reordering: 0.1, ..Conditions::default() }, 1);
+        let overtaken_count = found.windows(2).filter(|pair| pair[0] > pair[1]).count();
+        assert!((800..1_000).contains(&overtaken_count), "{overtaken_count}");
+    }
+
+    #[test]
+    fn narrow_link_queues_and_then_drops() {
+        let narrow = Conditions { bits_per_second: Some(4_000_000), ..Conditions::default() };
+        let found = arrivals(narrow, 1);
+        assert!(found.windows(2).all(|pair| pair[1] - pair[0] == 2 * MS));
+        assert_eq!(found.len(), 5_050, "half of them, and a full queue");
+    }
+}

@@ -1,0 +1,118 @@
+//! Carries IP packets between TUN devices, as their [`Link`]s say.
+//!
+//! A thread for each device reads its packets. One more thread keeps those that are not due yet.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use tun_tap::Iface;
+
+use super::link::{Conditions, Link};
+
+/// The relay. Its threads end when the devices are deleted.
+#[derive(Debug)]
+pub(super) struct Relay {
+    devices: Vec<Iface>,
+    began_at: Instant,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// By the places of sender and receiver.
+    links: Vec<Vec<Link>>,
+    /// By place.
+    addresses: Vec<Option<Ipv4Addr>>,
+    lost_count: u64,
+}
+
+struct Packet {
+    due_at: Duration,
+    to: usize,
+    bytes: Vec<u8>,
+}
+
+impl Relay {
+    pub(super) fn start(devices: Vec<Iface>, seed: u64) -> Arc<Self> {
+        let (count, mut rng) = (devices.len(), Rng::with_seed(seed));
+        let links = (0..count).map(|_| (0..count).map(|_| Link::new(rng.fork())).collect());
+        let state = State { links: links.collect(), addresses: vec![None; count], lost_count: 0 };
+        let relay = Arc::new(Self { devices, began_at: Instant::now(), state: Mutex::new(state) });
+        let (sender, receiver) = channel();
+        for place in 0..count {
+            let (relay, sender) = (Arc::clone(&relay), sender.clone());
+            std::thread::spawn(move || relay.read(place, &sender));
+        }
+        let keeper = Arc::clone(&relay);
+        std::thread::spawn(move || keeper.keep(&receiver));
+        relay
+    }
+
+    pub(super) fn set(&self, from: usize, to: usize, conditions: Conditions) {
+        self.state().links[from][to].conditions = conditions;
+    }
+
+    pub(super) fn route(&self, address: Ipv4Addr, place: usize) {
+        self.state().addresses[place] = Some(address);
+    }
+
+    pub(super) fn lost_count(&self) -> u64 {
+        self.state().lost_count
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn read(&self, from: usize, keeper: &Sender<Packet>) {
+        let mut buffer = [0; 2_048];
+        while let Ok(len) = self.devices[from].recv(&mut buffer) {
+            let (bytes, now) = (&buffer[..len], self.began_at.elapsed());
+            let Some((to, due_at)) = self.state().pass(from, bytes, now) else { continue };
+            if due_at <= now {
+                self.deliver(to, bytes);
+            } else if keeper.send(Packet { due_at, to, bytes: bytes.to_vec() }).is_err() {
+                return;
+            }
+        }
+    }
+
+    fn keep(&self, packets: &Receiver<Packet>) {
+        // The number keeps the order of packets that are due at the same time.
+        let mut kept = BTreeMap::<(Duration, u64), Packet>::new();
+        for number in 0.. {
+            let now = self.began_at.elapsed();
+            while let Some(first) = kept.first_entry().filter(|it| it.get().due_at <= now) {
+                let packet = first.remove();
+                self.deliver(packet.to, &packet.bytes);
+            }
+            let next_at = kept.values().next().map_or(Duration::MAX, |it| it.due_at);
+            match packets.recv_timeout(next_at.saturating_sub(self.began_at.elapsed())) {
+                Ok(packet) => drop(kept.insert((packet.due_at, number), packet)),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn deliver(&self, to: usize, bytes: &[u8]) {
+        // A device that is down loses the packet, as a real one would.
+        let _ = self.devices[to].send(bytes);
+    }
+}
+
+impl State {
+    /// The place at which a packet arrives, and the time.
+    fn pass(&mut self, from: usize, bytes: &[u8], now: Duration) -> Option<(usize, Duration)> {
+        let is_version_4 = bytes.first()? >> 4 == 4;
+        let address = <[u8; 4]>::try_from(bytes.get(16..20).filter(|_| is_version_4)?).ok()?;
+        let to = self.addresses.iter().position(|it| *it == Some(address.into()))?;
+        let due_at = self.links[from][to].pass(now, bytes.len());
+        self.lost_count += u64::from(due_at.is_none());
+        Some((to, due_at?))
+    }
+}
