@@ -10,6 +10,7 @@
 //! | kill a node repeatedly | [`durability`] |
 //! | run a cluster of processes and break it | [`cluster`] |
 //! | delay, lose and cut what nodes send each other | [`network`] |
+//! | break a cluster in all ways, for hours | [`soak`] |
 //! | fill a port with strangers | [`crowd::Crowd`] |
 //! | give a node a disk that only works on command | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
@@ -38,6 +39,7 @@ pub mod program;
 pub mod redis;
 pub mod script;
 pub mod slow;
+pub mod soak;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};

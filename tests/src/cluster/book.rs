@@ -103,6 +103,13 @@ impl Book {
         }
     }
 
+    /// Whether the key may have a value, or may have none, as `is_there` says.
+    #[must_use]
+    pub fn allows(&self, key: usize, is_there: bool) -> bool {
+        let page = &self.pages[key];
+        page.open.iter().chain([&page.settled]).any(|write| write.is_deletion != is_there)
+    }
+
     /// Checks that a value that was read is possible for the key. With `settles`, the write that
     /// was found is settled.
     ///

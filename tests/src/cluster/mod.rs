@@ -5,7 +5,7 @@
 //! | start nodes, kill them, pause them | [`Cluster`], [`Member`] |
 //! | write and read while that happens | [`load`] |
 //! | check the value of a key | [`book`] |
-//! | repeat all this with random faults | [`rounds`] |
+//! | ask whichever node answers | [`caller`] |
 //!
 //! Each node has its own address on the loopback network, not only its own port, like nodes on several machines.
 
@@ -13,7 +13,6 @@ pub mod book;
 pub mod caller;
 pub mod load;
 pub mod member;
-pub mod rounds;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,0 +1,89 @@
+//! The program `soak`: three nodes under load and faults for hours, checked against a model and watched for leaks.
+
+#![forbid(unsafe_code)]
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches, Command, value_parser};
+use gridkv_tests::process::{interruption, say, tell};
+use gridkv_tests::soak::{Options, fault_names, run};
+
+fn main() -> ExitCode {
+    let matches = command().get_matches();
+    let given = matches.get_one::<PathBuf>("out").cloned();
+    let own = std::env::temp_dir().join(format!("gridkv-soak-{}", std::process::id()));
+    let options = options(&matches, given.unwrap_or_else(|| own.clone()));
+    let (seed, out) = (options.seed, options.out.display());
+    let program = gridkv_tests::program::path().display();
+    tell(&format!("{program}, seed {seed}; logs and samples in {out}"));
+    let made = std::fs::create_dir_all(&options.out).map_err(|error| format!("{out}: {error}"));
+    if let Err(failure) = made.and_then(|()| run(&options, interruption(), tell)) {
+        say(&format!("FAILED: {failure}\nseed {seed}; logs and samples in {out}"));
+        return ExitCode::FAILURE;
+    }
+    // It is absent if `--out` was given.
+    let _ = std::fs::remove_dir_all(own);
+    ExitCode::SUCCESS
+}
+
+fn command() -> Command {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).help(help)
+    };
+    let time = |name, help, default: &'static str| {
+        option(name, "TIME", help).default_value(default).value_parser(humantime::parse_duration)
+    };
+    let hours = option("hours", "H", "length of the run, such as 0.5").default_value("2");
+    let minutes = option("minutes", "M", "the same in minutes").conflicts_with("hours");
+    let seed = option("seed", "N", "decides faults and requests [default: by chance]");
+    let faults = option("faults", "NAME,...", "makes only these").value_delimiter(',');
+    let node = option("node", "OPTIONS", "for the nodes, such as '--transport quic --storage lsm'");
+    let out = option("out", "DIR", "keeps logs and samples there, also of a run that passes");
+    Command::new("soak")
+        .about("Runs three nodes under load and faults; checks all replies, and looks for leaks.")
+        .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Without, they are named as skipped.")
+        .arg(hours.value_parser(positive))
+        .arg(minutes.value_parser(positive))
+        .arg(time("fault-every", "time between faults", "1min"))
+        .arg(time("check-every", "time between full checks; there is one at the end", "1h"))
+        .arg(time("pause", "pause of each writer between requests", "10ms"))
+        .arg(seed.value_parser(value_parser!(u64)))
+        .arg(faults.value_parser(fault_names()))
+        .arg(node.allow_hyphen_values(true).value_parser(pairs))
+        .arg(out.value_parser(value_parser!(PathBuf)))
+}
+
+fn positive(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|it| *it > 0.0 && *it < 1e6).ok_or("a number above 0 is needed")
+}
+
+fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let pair = |words: &[&str]| match words {
+        [option, value] => Ok(((*option).to_owned(), (*value).to_owned())),
+        _ => Err("each option needs a value"),
+    };
+    words.chunks(2).map(pair).collect()
+}
+
+fn options(matches: &ArgMatches, out: PathBuf) -> Options {
+    let time = |name| *matches.get_one::<Duration>(name).expect("it has a default");
+    let hours = matches.get_one::<f64>("hours").expect("it has a default");
+    let minutes = matches.get_one::<f64>("minutes").copied().unwrap_or(hours * 60.0);
+    let faults = match matches.get_many::<String>("faults") {
+        Some(names) => names.cloned().collect(),
+        None => fault_names().into_iter().map(str::to_owned).collect(),
+    };
+    Options {
+        duration: Duration::from_secs_f64(minutes * 60.0),
+        fault_interval: time("fault-every"),
+        check_interval: time("check-every"),
+        pause: time("pause"),
+        seed: matches.get_one("seed").copied().unwrap_or_else(|| fastrand::u64(..)),
+        faults,
+        node_options: matches.get_one("node").cloned().unwrap_or_default(),
+        out,
+    }
+}

@@ -1,0 +1,147 @@
+//! What the threads of a soak share: the round, the first failure, counts and latencies.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+
+use super::model::SharedCounter;
+use crate::client::encode;
+use crate::cluster::caller::{Caller, NO_CONNECTION, NO_REPLY, Told};
+
+/// Time after which something that has not happened counts as never happening. No slow machine needs so long.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+#[derive(Debug)]
+pub(super) struct Board {
+    notes: Mutex<Notes>,
+    interrupted: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+pub(super) struct Notes {
+    /// Number of faults from which the cluster has recovered.
+    pub(super) round: u64,
+    /// Whether the clients should come to an end.
+    pub(super) is_closing: bool,
+    pub(super) failure: Option<String>,
+    /// Counts the beginnings and ends of changes of members: it is odd while a node may lack keys.
+    pub(super) moves: u64,
+    pub(super) counters: [SharedCounter; 3],
+    /// Requests that have succeeded and messages that have arrived, by family.
+    pub(super) done: BTreeMap<&'static str, u64>,
+    /// Requests that have failed, by the code of the error.
+    pub(super) failed: BTreeMap<String, u64>,
+    /// Times of the requests that have succeeded since the last sample, in microseconds.
+    pub(super) latencies: Histogram<u64>,
+    /// The longest time between two good answers to one client, in this round.
+    pub(super) outage: Duration,
+    /// When each writer has had its last good answer.
+    pub(super) served_at: BTreeMap<u16, Instant>,
+    /// By listener: up to when it has got all that it is owed, and what it waits for.
+    pub(super) owed: BTreeMap<u16, (Instant, String)>,
+}
+
+impl Board {
+    pub(super) fn new(interrupted: Arc<AtomicBool>) -> Self {
+        let notes = Notes {
+            round: 0,
+            is_closing: false,
+            failure: None,
+            moves: 0,
+            counters: Default::default(),
+            done: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            latencies: Histogram::new(2).expect("two digits are possible"),
+            outage: Duration::ZERO,
+            served_at: BTreeMap::new(),
+            owed: BTreeMap::new(),
+        };
+        Self { notes: Mutex::new(notes), interrupted }
+    }
+
+    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn round(&self) -> u64 {
+        self.notes().round
+    }
+
+    pub(super) fn count(&self, family: &'static str) {
+        *self.notes().done.entry(family).or_default() += 1;
+    }
+
+    /// Sends commands, and counts their outcome. An error that no fault explains is a failure.
+    pub(super) fn ask<T: AsRef<[u8]>>(
+        &self,
+        caller: &mut Caller,
+        family: &'static str,
+        commands: &[Vec<T>],
+    ) -> Result<Told, String> {
+        let bytes: Vec<u8> = commands.iter().flat_map(|words| encode(words)).collect();
+        let asked_at = Instant::now();
+        let told = caller.ask_all(&bytes, commands.len());
+        let code = match &told {
+            Told::Value(_) => {
+                let micros = u64::try_from(asked_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                self.notes().latencies.record(micros).expect("the histogram grows");
+                self.count(family);
+                return Ok(told);
+            }
+            // Nothing was sent. Clients also try the empty place, so this tells nothing about the nodes.
+            Told::Refused(why) if why == NO_CONNECTION => return Ok(told),
+            Told::Unknown(why) if why == NO_REPLY => why,
+            Told::Unknown(why) if !why.starts_with("UNKNOWN") => {
+                return Err(format!("a request of the family {family} is answered `{why}`"));
+            }
+            Told::Refused(why) | Told::Unknown(why) => why.split(' ').next().unwrap_or(why),
+        };
+        *self.notes().failed.entry(code.to_owned()).or_default() += 1;
+        Ok(told)
+    }
+
+    /// Notes that a writer has had a good answer.
+    pub(super) fn served(&self, writer: u16) {
+        let mut notes = self.notes();
+        if let Some(before) = notes.served_at.insert(writer, Instant::now()) {
+            notes.outage = notes.outage.max(before.elapsed());
+        }
+    }
+
+    /// The reason to end the run, if there is one.
+    pub(super) fn check(&self) -> Result<(), String> {
+        if self.interrupted.load(Ordering::Relaxed) {
+            return Err("interrupted".to_owned());
+        }
+        self.notes().failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Lets time pass, unless the run has to end.
+    pub(super) fn pass(&self, duration: Duration) -> Result<(), String> {
+        let ends_at = Instant::now() + duration;
+        while let Some(left) = ends_at.checked_duration_since(Instant::now()) {
+            self.check()?;
+            std::thread::sleep(left.min(Duration::from_millis(100)));
+        }
+        Ok(())
+    }
+
+    /// Repeats an attempt until it succeeds. Its last complaint is the failure, after [`PATIENCE`].
+    pub(super) fn until<T>(
+        &self,
+        what: &str,
+        mut attempt: impl FnMut() -> Result<T, String>,
+    ) -> Result<T, String> {
+        let began_at = Instant::now();
+        loop {
+            match attempt() {
+                Ok(found) => return Ok(found),
+                Err(_) if began_at.elapsed() < PATIENCE => self.pass(Duration::from_millis(200))?,
+                Err(why) => return Err(format!("waited {PATIENCE:?} in vain for {what}: {why}")),
+            }
+        }
+    }
+}

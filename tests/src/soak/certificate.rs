@@ -1,0 +1,41 @@
+//! The certificate that a node shows its clients, and the proof that it does.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use crate::cluster::caller::PATIENCE;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const HOST: &str = "gridkv";
+
+/// Writes a new `node.pem` and `node.key` into a directory.
+pub(super) fn renew(directory: &Path) -> Result<CertificateDer<'static>> {
+    let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
+    std::fs::write(directory.join("node.key"), made.signing_key.serialize_pem())?;
+    std::fs::write(directory.join("node.pem"), made.cert.pem())?;
+    Ok(made.cert.der().clone())
+}
+
+/// Succeeds if a client that trusts only this certificate is served.
+pub(super) fn is_shown(address: SocketAddr, certificate: &CertificateDer<'static>) -> Result<()> {
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate.clone())?;
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+    let socket = TcpStream::connect_timeout(&address, PATIENCE)?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    let connection = ClientConnection::new(Arc::new(config), HOST.try_into()?)?;
+    let (mut stream, mut reply) = (StreamOwned::new(connection, socket), [0; 7]);
+    stream.write_all(b"PING\r\n")?;
+    stream.read_exact(&mut reply)?;
+    if reply == *b"+PONG\r\n" { Ok(()) } else { Err(reply.escape_ascii().to_string().into()) }
+}

@@ -1,0 +1,57 @@
+//! A wall clock for one node, which can be set. It needs libfaketime: Linux has no namespaces for the wall clock.
+
+use std::path::{Path, PathBuf};
+
+/// Where distributions put the library.
+const PLACES: [&str; 5] = [
+    "/usr/lib/x86_64-linux-gnu/faketime",
+    "/usr/lib/aarch64-linux-gnu/faketime",
+    "/usr/lib64/faketime",
+    "/usr/lib/faketime",
+    "/usr/local/lib/faketime",
+];
+
+/// The file from which a node reads the offset of its clock, once a second.
+#[derive(Debug)]
+pub(super) struct Clock {
+    file: PathBuf,
+    library: PathBuf,
+}
+
+impl Clock {
+    /// A clock that is right.
+    pub(super) fn new(file: PathBuf) -> Result<Self, String> {
+        let mut libraries = PLACES.iter().map(|it| Path::new(it).join("libfaketimeMT.so.1"));
+        let library = libraries.find(|it| it.exists()).ok_or("libfaketime is not installed")?;
+        let clock = Self { file, library };
+        clock.set(0).map(|()| clock)
+    }
+
+    /// The words before a program that is to have this clock.
+    pub(super) fn wrapper(&self) -> Vec<String> {
+        vec![
+            "env".to_owned(),
+            format!("LD_PRELOAD={}", self.library.display()),
+            format!("FAKETIME_TIMESTAMP_FILE={}", self.file.display()),
+            "FAKETIME_CACHE_DURATION=1".to_owned(),
+            "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
+            "NO_FAKE_STAT=1".to_owned(),
+        ]
+    }
+
+    /// Sets it ahead of the true time, or behind it.
+    pub(super) fn set(&self, offset_ms: i32) -> Result<(), String> {
+        // By a rename, so that the node never reads half of it.
+        let next = self.file.with_extension("next");
+        let written = std::fs::write(&next, format!("{:+.3}\n", f64::from(offset_ms) / 1e3));
+        written.and_then(|()| std::fs::rename(next, &self.file)).map_err(|it| it.to_string())
+    }
+
+    /// Removes what the library leaves behind when its process is killed. It would stop a later process with the same id.
+    pub(super) fn clean_up_after(process: u32) {
+        for name in ["faketime_shm", "sem.faketime_sem"] {
+            // It is absent after an orderly end.
+            let _ = std::fs::remove_file(format!("/dev/shm/{name}_{process}"));
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! A small file system for one node, which can be filled and frozen. It needs loop devices, e2fsprogs, and the rights of root.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::process::tool;
+
+/// The image is sparse. `--storage lsm` counts a disk with some hundred MiB as full.
+const IMAGE_BYTES: u64 = 4 << 30;
+
+/// A mounted image. It is unmounted when this is dropped.
+#[derive(Debug)]
+pub(super) struct Disk(PathBuf);
+
+/// Writes to the disk wait until this is dropped. Until then even `kill -9` does not end who waits.
+#[derive(Debug)]
+pub(super) struct Frozen<'a>(&'a Disk);
+
+impl Disk {
+    /// Mounts a new file system on a directory.
+    pub(super) fn mount(directory: &Path) -> Result<Self, String> {
+        let image = directory.with_extension("image");
+        let sized = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
+        sized.map_err(|error| format!("{}: {error}", image.display()))?;
+        let image = image.to_string_lossy();
+        tool(&["mkfs.ext4", "-q", "-m", "0", &image])?;
+        tool(&["mount", "-o", "loop", &image, &directory.to_string_lossy()])?;
+        Ok(Self(directory.to_owned()))
+    }
+
+    /// Takes all room that is free. Call it again for room that the node frees meanwhile.
+    pub(super) fn fill(&self) -> Result<(), String> {
+        let file = File::options().create(true).append(true).open(self.0.join("filler"));
+        let file = file.map_err(|error| format!("the filler: {error}"))?;
+        for len in [256 << 20, 4 << 20, 64 << 10] {
+            let end = || file.metadata().map_or(0, |it| it.len());
+            while fallocate(&file, FallocateFlags::empty(), end(), len).is_ok() {}
+        }
+        Ok(())
+    }
+
+    /// Gives the room back.
+    pub(super) fn empty(&self) -> Result<(), String> {
+        std::fs::remove_file(self.0.join("filler")).map_err(|error| format!("the filler: {error}"))
+    }
+
+    pub(super) fn freeze(&self) -> Result<Frozen<'_>, String> {
+        tool(&["fsfreeze", "--freeze", &self.0.to_string_lossy()]).map(|_| Frozen(self))
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = tool(&["fsfreeze", "--unfreeze", &self.0.0.to_string_lossy()]) {
+            crate::process::say(&error);
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        // Lazily, since the ring of a killed node holds its files for a moment longer.
+        if let Err(error) = tool(&["umount", "--lazy", &self.0.to_string_lossy()]) {
+            crate::process::say(&error);
+        }
+    }
+}

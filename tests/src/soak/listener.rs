@@ -1,0 +1,192 @@
+//! A client of the soak that has a near cache, follows the stream of changes, and hears the writers' messages.
+//!
+//! It reads a key through the connection on which it listens, and changes the key through another one. Once the change is
+//! acknowledged, its node *owes* it an invalidation and a keyspace event. The end of the connection pays all debts, since a client
+//! knows then that it has missed something. So does the invalidation of all keys that follows most faults. That
+//! would hide a lost one, so no fault begins before the earlier debts are paid.
+//!
+//! Messages may be lost, but those of one publisher must not come twice or out of order.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::time::Instant;
+
+use fastrand::Rng;
+use gridkv_core::resp::Value;
+
+use super::board::Board;
+use crate::client::{Client, encode, ok, sentence, value};
+use crate::cluster::Endpoint;
+use crate::cluster::caller::{Caller, Told, connect};
+
+/// So many that a key is written again only after any difference of clocks has passed.
+const KEY_COUNT: u64 = 200;
+
+#[derive(Debug)]
+pub(super) struct Listener {
+    number: u16,
+    rng: Rng,
+    endpoints: Vec<Endpoint>,
+    caller: Caller,
+    ear: Option<Ear>,
+    serial: u64,
+}
+
+/// A connection that listens.
+#[derive(Debug)]
+struct Ear {
+    listener: u16,
+    connection: Client,
+    debts: BTreeMap<(Owed, String), Debt>,
+    /// The latest message by publisher and connection.
+    latest: BTreeMap<(u64, u64), u64>,
+    wrong: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Owed {
+    Invalidation,
+    Event,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Debt {
+    since: Instant,
+    moves: u64,
+}
+
+impl Listener {
+    pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
+        let caller = Caller::new(endpoints.clone(), None);
+        Self { number, rng, endpoints, caller, ear: None, serial: 0 }
+    }
+
+    /// Reads a key and changes it.
+    pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
+        let Some(mut ear) = self.ear.take().or_else(|| self.open(board)) else { return Ok(()) };
+        self.serial += 1;
+        let name = format!("told:{}:{}", self.number, self.serial % KEY_COUNT);
+        let found = ear.ask(board, &["GET", &name]);
+        ear.check(board)?;
+        if found.is_none() || ear.debts.is_empty() && self.rng.u16(..500) == 0 {
+            self.caller.move_on();
+            return Ok(());
+        }
+        // Another change would pay the debt of the one before.
+        let is_owed = ear.debts.keys().any(|(_, key)| *key == name);
+        if !is_owed && !matches!(found, Some(Value::Error(_))) {
+            let (moves, serial) = (board.notes().moves, self.serial.to_string());
+            let words =
+                if self.rng.bool() { vec!["INCR", &name] } else { vec!["SET", &name, &serial] };
+            if let Told::Value(_) = board.ask(&mut self.caller, "near caches", &[words])? {
+                let debt = Debt { since: Instant::now(), moves };
+                ear.debts
+                    .extend([Owed::Invalidation, Owed::Event].map(|it| ((it, name.clone()), debt)));
+            }
+        }
+        self.ear = Some(ear);
+        Ok(())
+    }
+
+    /// Waits until all debts are paid, and until a message gets through.
+    pub(super) fn settle(&mut self, board: &Board) -> Result<(), String> {
+        let verdict = board.until("what a listener is owed", || {
+            let mut ear = self.ear.take().or_else(|| self.open(board)).ok_or("no connection")?;
+            self.serial += 1;
+            let sender = (self.number.into(), self.caller.connection_number() as u64);
+            let message = format!("{} {} {}", sender.0, sender.1, self.serial);
+            self.caller.ask(&["PUBLISH", "news", &message]);
+            ear.ask(board, &["PING"]).ok_or("the connection has ended")?;
+            let verdict = ear.check(board);
+            let owed = format!("{:?}, or a message", ear.debts.keys().next());
+            if verdict.is_err() || ear.debts.is_empty() && ear.latest.contains_key(&sender) {
+                return Ok(verdict);
+            }
+            self.ear = Some(ear);
+            Err(owed)
+        });
+        verdict?
+    }
+
+    fn open(&mut self, board: &Board) -> Option<Ear> {
+        let connection = connect(&self.endpoints[self.rng.usize(..self.endpoints.len())])?;
+        let mut ear = Ear {
+            listener: self.number,
+            connection,
+            debts: BTreeMap::new(),
+            latest: BTreeMap::new(),
+            wrong: None,
+        };
+        // A channel that is never used again: nodes have to forget it.
+        let own = format!("once:{}:{}", self.number, self.serial);
+        let changes = format!("__keyspace@0__:told:{}:*", self.number);
+        ear.ask(board, &["HELLO", "3"])?;
+        ear.ask(board, &["CLIENT", "TRACKING", "ON"]).filter(|reply| *reply == ok())?;
+        ear.send(&["SUBSCRIBE", "news", &own])?;
+        ear.send(&["PSUBSCRIBE", &changes])?;
+        // Subscriptions are confirmed by pushes, so the first reply is that to `PING`, unless one was refused.
+        ear.ask(board, &["PING"]).filter(|reply| !matches!(reply, Value::Error(_)))?;
+        Some(ear)
+    }
+}
+
+impl Ear {
+    fn send(&self, words: &[&str]) -> Option<()> {
+        self.connection.stream().write_all(&encode(words)).ok()
+    }
+
+    /// Sends a request, and hears all that comes before its reply. `None` if the connection has ended or is silent.
+    fn ask(&mut self, board: &Board, words: &[&str]) -> Option<Value> {
+        self.send(words)?;
+        loop {
+            match value(&self.connection.try_reply_bytes().ok()?) {
+                push @ Value::Push(_) => self.hear(board, &sentence(&push)),
+                // Not a reply: the node says why it closes the connection.
+                Value::Error(text) if String::from_utf8_lossy(&text).contains("were missed") => {
+                    return None;
+                }
+                reply => return Some(reply),
+            }
+        }
+    }
+
+    fn hear(&mut self, board: &Board, push: &str) {
+        match push.split(' ').collect::<Vec<_>>()[..] {
+            ["invalidate", "-"] => self.debts.retain(|(owed, _), _| *owed != Owed::Invalidation),
+            ["invalidate", ref names @ ..] => {
+                board.count("invalidations");
+                for name in names {
+                    self.debts.remove(&(Owed::Invalidation, (*name).to_owned()));
+                }
+            }
+            ["pmessage", _, channel, "set"] => {
+                board.count("keyspace events");
+                let name = channel.trim_start_matches("__keyspace@0__:");
+                self.debts.remove(&(Owed::Event, name.to_owned()));
+            }
+            ["message", "news", publisher, connection, serial] => {
+                board.count("messages");
+                let [publisher, connection, serial] =
+                    [publisher, connection, serial].map(|it| it.parse().unwrap_or(0));
+                let before = self.latest.insert((publisher, connection), serial).unwrap_or(0);
+                if before >= serial {
+                    self.wrong = Some(format!("`{push}` comes after number {before}"));
+                }
+            }
+            ["subscribe" | "psubscribe", ..] => {}
+            _ => self.wrong = Some(format!("a listener hears `{push}`")),
+        }
+    }
+
+    fn check(&mut self, board: &Board) -> Result<(), String> {
+        // A node reports changes of its own copies only, and with four members it lacks some.
+        let moves = board.notes().moves;
+        let had_copy = |debt: &Debt| debt.moves == moves && moves.is_multiple_of(2);
+        self.debts.retain(|(owed, _), debt| *owed == Owed::Invalidation || had_copy(debt));
+        let oldest = self.debts.iter().min_by_key(|(_, debt)| debt.since);
+        let oldest = oldest.map(|((owed, name), debt)| (debt.since, format!("{owed:?} of {name}")));
+        let nothing = || (Instant::now(), "a reply".to_owned());
+        board.notes().owed.insert(self.listener, oldest.unwrap_or_else(nothing));
+        self.wrong.take().map_or(Ok(()), Err)
+    }
+}

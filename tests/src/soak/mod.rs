@@ -1,0 +1,331 @@
+//! The soak: three real nodes serve all families of commands for hours, through one fault after the other.
+//!
+//! ```text
+//!   a round:    samples ... a fault, held, mended ... the cluster is whole, all writers are served
+//!   a period:   rounds, with clients ... the clients stop ... every key is read from every node
+//!   a run:      periods ... kill -9 of all nodes ... every key again ... the samples are fitted
+//! ```
+//!
+//! | file | |
+//! |---|---|
+//! | `writer`, `listener` | the clients, which check each reply, by `model` and [`book`](crate::cluster::book) |
+//! | `faults` | the faults, on the `stage` with its `disk`, `clock`, `certificate` and [`network`](crate::network) |
+//! | `samples`, `growth` | what is measured, and what counts as a leak |
+//! | `board` | what the threads share |
+//!
+//! A run fails by a wrong reply, a node that ends, a leak, or something that has not happened after three minutes. It does not
+//! fail by being slow. A fault that the machine cannot make is named as skipped.
+
+mod board;
+mod certificate;
+mod clock;
+mod disk;
+mod faults;
+mod growth;
+mod listener;
+mod model;
+mod samples;
+mod stage;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use rustix::process::Signal;
+
+use self::board::Board;
+use self::faults::{FAULTS, Fault, Injection};
+use self::listener::Listener;
+use self::samples::Samples;
+use self::stage::Stage;
+use self::writer::{Reader, Writer, walk};
+use crate::client::text;
+use crate::cluster::Endpoint;
+use crate::cluster::caller::Caller;
+
+const WRITER_COUNT: u16 = 4;
+const LISTENER_COUNT: u16 = 2;
+const LISTENER_PAUSE: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The options of a run.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// No fault begins after this time.
+    pub duration: Duration,
+    /// Time between the beginnings of two faults, unless one takes longer.
+    pub fault_interval: Duration,
+    /// Time between two full checks.
+    pub check_interval: Duration,
+    /// Pause of each writer between its requests.
+    pub pause: Duration,
+    /// The seed of faults and requests. The timing of processes does not depend on it.
+    pub seed: u64,
+    /// The faults to make, from [`fault_names`].
+    pub faults: Vec<String>,
+    /// Options of the nodes with their values, in place of the soak's own.
+    pub node_options: Vec<(String, String)>,
+    /// A directory for the logs of the nodes and for the samples.
+    pub out: PathBuf,
+}
+
+/// The names of all faults.
+#[must_use]
+pub fn fault_names() -> Vec<&'static str> {
+    FAULTS.iter().map(|(_, name)| *name).collect()
+}
+
+/// Runs a soak, and tells of it line by line.
+///
+/// # Errors
+///
+/// The first thing that was wrong, or that `interrupted` was set.
+pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> Result<(), String> {
+    let (board, mut rng) = (Board::new(interrupted), Rng::with_seed(options.seed));
+    let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
+    let mut stage = Stage::build(options)?;
+    let (mut possible, mut skipped) = (Vec::new(), Vec::new());
+    for (fault, name) in
+        FAULTS.into_iter().filter(|it| options.faults.iter().any(|name| name == it.1))
+    {
+        if let Some(why) = fault.obstacle(&stage) {
+            tell(&format!("SKIPPED {name}: {why}"));
+            skipped.push(name);
+        } else {
+            possible.push((fault, name));
+        }
+    }
+    if possible.is_empty() {
+        return Err("none of the faults can be made here".to_owned());
+    }
+    for _ in 0..3 {
+        stage.add(&board)?;
+    }
+    stage.recover(&board)?;
+    let writer = |number: u16| Writer::new(number, stage.endpoints(number.into()), rng.fork());
+    let mut writers: Vec<Writer> = (0..WRITER_COUNT).map(writer).collect();
+    let listener = |number: u16| Listener::new(number, stage.endpoints(number.into()), rng.fork());
+    let numbers = WRITER_COUNT..WRITER_COUNT + LISTENER_COUNT;
+    let mut listeners: Vec<Listener> = numbers.map(listener).collect();
+    let (began_at, deck, outages) = (Instant::now(), Vec::new(), BTreeMap::new());
+    let mut soak = Soak {
+        options,
+        board: &board,
+        tell,
+        stage,
+        rng,
+        samples,
+        began_at,
+        possible,
+        deck,
+        outages,
+    };
+    while began_at.elapsed() < options.duration {
+        soak.period(&mut writers, &mut listeners)?;
+        soak.check_all(&mut writers)?;
+    }
+    soak.kill_all()?;
+    soak.check_all(&mut writers)?;
+    soak.report(&skipped)
+}
+
+struct Soak<'a> {
+    options: &'a Options,
+    board: &'a Board,
+    tell: fn(&str),
+    stage: Stage,
+    rng: Rng,
+    samples: Samples,
+    began_at: Instant,
+    possible: Vec<(Fault, &'static str)>,
+    /// The faults that come before any is repeated.
+    deck: Vec<(Fault, &'static str)>,
+    /// For each time that a fault was made, the longest that a writer has gone without a good answer.
+    outages: BTreeMap<&'static str, Vec<Duration>>,
+}
+
+impl Soak<'_> {
+    fn say(&self, line: &str) {
+        let seconds = self.began_at.elapsed().as_secs();
+        (self.tell)(&format!(
+            "{}:{:02}:{:02} {line}",
+            seconds / 3_600,
+            seconds / 60 % 60,
+            seconds % 60
+        ));
+    }
+
+    /// Runs clients and rounds until the next full check is due.
+    fn period(&mut self, writers: &mut [Writer], listeners: &mut [Listener]) -> Result<(), String> {
+        let (board, options) = (self.board, self.options);
+        let ends_at =
+            (Instant::now() + options.check_interval).min(self.began_at + options.duration);
+        board.notes().is_closing = false;
+        board.notes().served_at.clear();
+        let repeat = |pause: Duration, step: &mut dyn FnMut() -> Result<(), String>| {
+            while !board.notes().is_closing {
+                step()?;
+                board.pass(pause)?;
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            for writer in writers {
+                scope.spawn(move || {
+                    guarded(board, || repeat(options.pause, &mut || writer.step(board)));
+                });
+            }
+            for listener in listeners {
+                scope.spawn(move || {
+                    guarded(board, || {
+                        repeat(LISTENER_PAUSE, &mut || listener.step(board))?;
+                        listener.settle(board)
+                    });
+                });
+            }
+            guarded(board, || self.rounds(ends_at));
+            board.notes().is_closing = true;
+        });
+        board.check()
+    }
+
+    fn rounds(&mut self, ends_at: Instant) -> Result<(), String> {
+        let mut due_at = Instant::now() + self.options.fault_interval / 2;
+        loop {
+            loop {
+                let left = due_at.min(ends_at).saturating_duration_since(Instant::now());
+                self.board.pass(left.min(SAMPLE_INTERVAL))?;
+                self.stage.look_after()?;
+                self.samples.take(self.began_at.elapsed(), &mut self.stage, self.board)?;
+                if left <= SAMPLE_INTERVAL {
+                    break;
+                }
+            }
+            if Instant::now() >= ends_at {
+                return Ok(());
+            }
+            due_at = Instant::now() + self.options.fault_interval;
+            self.round()?;
+        }
+    }
+
+    fn round(&mut self) -> Result<(), String> {
+        if self.deck.is_empty() {
+            self.deck.clone_from(&self.possible);
+            self.rng.shuffle(&mut self.deck);
+        }
+        let (fault, name) = self.deck.pop().expect("a fault is possible");
+        // Some end before the others notice, most after they have given the node up.
+        let longest = (self.options.fault_interval / 3).max(Duration::from_secs(6));
+        let lasts = longest.mul_f64(0.05 + 0.95 * self.rng.f64());
+        let (board, failed) = (self.board, |why| format!("{name}: {why}"));
+        let due_at = Instant::now();
+        board.until("what a listener is owed", || {
+            let notes = board.notes();
+            let unpaid = notes.owed.values().find(|(since, _)| *since < due_at);
+            unpaid.map_or(Ok(()), |(_, what)| Err(what.clone()))
+        })?;
+        board.notes().outage = Duration::ZERO;
+        self.say(&format!("{name} ..."));
+        let mut injection = Injection { stage: &mut self.stage, board, rng: &mut self.rng, lasts };
+        let made = injection.make(fault).map_err(failed)?;
+        let mended_at = Instant::now();
+        self.stage.recover(board).map_err(failed)?;
+        let whole_at = Instant::now();
+        board.until("all writers to be served", || {
+            let count = board.notes().served_at.values().filter(|at| **at > whole_at).count();
+            (count == usize::from(WRITER_COUNT)).then_some(()).ok_or_else(|| format!("{count} are"))
+        })?;
+        board.notes().round += 1;
+        let (outage, took) = (board.notes().outage, whole_at - mended_at);
+        self.outages.entry(name).or_default().push(outage);
+        self.say(&format!("{name} {made}; whole after {took:.1?}; longest wait {outage:.1?}"));
+        Ok(())
+    }
+
+    /// Compares every key at every node with what the clients know.
+    fn check_all(&mut self, writers: &mut [Writer]) -> Result<(), String> {
+        let (board, mut key_count) = (self.board, 0);
+        for place in self.stage.running() {
+            let member = self.stage.member(place);
+            let (node, name) = (&member.endpoint(), &member.name);
+            let counts: Result<usize, String> = std::thread::scope(|scope| {
+                let check = writers.iter_mut().map(|it| scope.spawn(|| it.check_all(board, node)));
+                let threads: Vec<_> = check.collect();
+                threads.into_iter().map(|it| it.join().expect("a check does not panic")).sum()
+            });
+            let checked = counts.and_then(|count| check_rest(board, node, writers).map(|()| count));
+            key_count = checked.map_err(|wrong| format!("full check of {name}: {wrong}"))?;
+        }
+        self.say(&format!("full check: {key_count} keys are right at each node, at three levels"));
+        Ok(())
+    }
+
+    /// What the checks have read may have come from memory. This shows what the disks have.
+    fn kill_all(&mut self) -> Result<(), String> {
+        self.stage.look_after()?;
+        let running = self.stage.running();
+        running.iter().for_each(|it| self.stage.member(*it).pause());
+        running.iter().try_for_each(|it| self.stage.end(self.board, *it, Some(Signal::KILL)))?;
+        running.iter().try_for_each(|it| self.stage.start(self.board, *it))?;
+        self.stage.recover(self.board)?;
+        self.say("all nodes were killed at once, and are whole again");
+        Ok(())
+    }
+
+    fn report(&mut self, skipped: &[&str]) -> Result<(), String> {
+        let (tell, notes) = (self.tell, self.board.notes());
+        tell(&format!("\nsucceeded or arrived: {:?}\nfailed: {:?}\n", notes.done, notes.failed));
+        for (name, outages) in &mut self.outages {
+            outages.sort_unstable();
+            let (count, median, most) =
+                (outages.len(), outages[outages.len() / 2], outages[outages.len() - 1]);
+            tell(&format!(
+                "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {most:.1?} at most"
+            ));
+        }
+        tell("");
+        let growth = self.samples.judge(tell)?;
+        let names = self.possible.iter().map(|(_, name)| *name);
+        let unmet: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
+        let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", notes.round);
+        for (why, names) in [("SKIPPED", skipped), ("no time for", &unmet)] {
+            if !names.is_empty() {
+                verdict += &format!("; {why}: {}", names.join(", "));
+            }
+        }
+        tell(&verdict);
+        Ok(())
+    }
+}
+
+/// Checks the shared counters, and that a walk shows the keys that exist and no others.
+fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), String> {
+    let (counters, mut reader) =
+        (board.notes().counters.clone(), Reader::new(board, node, "linearizable"));
+    for (index, counter) in counters.iter().enumerate() {
+        let name = format!("shared:{index}");
+        reader.check(&["GET", &name], |it| counter.check(text(it).parse().unwrap_or(0)))?;
+    }
+    let mut caller = Caller::new(vec![node.clone()], None);
+    // Repeated until the brief keys have expired.
+    board.until("a walk with the right keys", || {
+        let mut shown = walk("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
+        writers.iter().try_for_each(|writer| writer.check_shown(&mut shown))?;
+        let stray = shown.iter().find(|it| !it.starts_with("told:") && !it.starts_with("shared:"));
+        stray.map_or(Ok(()), |name| Err(format!("SCAN shows {name}")))
+    })
+}
+
+/// Runs the work of a thread. Its failure or its panic ends all others.
+fn guarded(board: &Board, work: impl FnOnce() -> Result<(), String>) {
+    let panicked = |_| Err("a thread has panicked, as said above".to_owned());
+    if let Err(failure) = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked) {
+        board.notes().failure.get_or_insert(failure);
+    }
+}

@@ -1,0 +1,158 @@
+//! The figures that a soak samples between its faults, and the table of their growth.
+//!
+//! Figures of a process are the elder's. What outlives a process is also sampled for the other nodes, where crashes may leave
+//! garbage. Times are fitted and reported, but never fail a run: they tell as much about the machine as about the program.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use super::board::Board;
+use super::growth::{DURATION_MIN, Point, Rule, Verdict, fit};
+use super::stage::{ELDER, Stage};
+use crate::cluster::Member;
+
+const MIB: f64 = 1_048_576.0;
+const MEMORY: Rule = Rule { noise: 2.0, per_data_byte: 3.0 / MIB };
+const DISK: Rule = Rule { noise: 4.0, per_data_byte: 3.0 / MIB };
+
+const fn count(noise: f64) -> Option<Rule> {
+    Some(Rule { noise, per_data_byte: 0.0 })
+}
+
+/// The columns of a sample; those without a rule are not judged.
+const FIGURES: [(&str, Option<Rule>); 13] = [
+    ("data, MiB", None),
+    ("resident memory, MiB", Some(MEMORY)),
+    ("accounted memory, MiB", Some(MEMORY)),
+    ("descriptors", count(4.0)),
+    ("threads", count(3.0)),
+    ("disk, MiB", Some(DISK)),
+    ("tombstones", count(500.0)),
+    ("promises", count(500.0)),
+    ("disk of the others, MiB", Some(DISK)),
+    ("tombstones of the others", count(500.0)),
+    ("latency p50, ms", None),
+    ("latency p99, ms", None),
+    ("longest turn, ms", None),
+];
+
+/// All samples so far. They are also lines of a file.
+#[derive(Debug)]
+pub(super) struct Samples {
+    rows: Vec<(f64, [f64; FIGURES.len()])>,
+    file: File,
+}
+
+impl Samples {
+    pub(super) fn new(path: &Path) -> std::io::Result<Self> {
+        let mut file = File::create(path)?;
+        writeln!(file, "seconds\t{}", FIGURES.map(|(name, _)| name).join("\t"))?;
+        Ok(Self { rows: Vec::new(), file })
+    }
+
+    pub(super) fn take(
+        &mut self,
+        at: Duration,
+        stage: &mut Stage,
+        board: &Board,
+    ) -> Result<(), String> {
+        let (mut others_disk, mut others_tombstones) = (0.0_f64, 0.0_f64);
+        for place in stage.running().into_iter().filter(|it| *it != ELDER) {
+            let member = stage.member(place);
+            others_disk = others_disk.max(disk_bytes(&member.data) as f64);
+            others_tombstones = others_tombstones.max(member.metric("gridkv_tombstones") as f64);
+        }
+        let [median, tail] = {
+            let latencies = &mut board.notes().latencies;
+            let found = [0.5, 0.99].map(|it| latencies.value_at_quantile(it) as f64 / 1e3);
+            latencies.reset();
+            found
+        };
+        let elder = stage.member(ELDER);
+        let (_, page) = elder.program().page("/metrics");
+        let row = [
+            largest(&page, "gridkv_payload_bytes ")? / MIB,
+            elder.program().resident_bytes() as f64 / MIB,
+            largest(&page, "gridkv_used_memory_bytes ")? / MIB,
+            entry_count(elder, "fd")?,
+            entry_count(elder, "task")?,
+            disk_bytes(&elder.data) as f64 / MIB,
+            largest(&page, "gridkv_tombstones ")?,
+            largest(&page, "gridkv_cluster_promises ")?,
+            others_disk / MIB,
+            others_tombstones,
+            median,
+            tail,
+            largest(&page, "gridkv_turn_seconds_max{")? * 1e3,
+        ];
+        self.rows.push((at.as_secs_f64(), row));
+        let line = row.map(|value| format!("{value:.2}")).join("\t");
+        writeln!(self.file, "{}\t{line}", at.as_secs()).map_err(|error| error.to_string())
+    }
+
+    /// Tells the table. Returns the verdict in a few words; fails if a figure leaks.
+    pub(super) fn judge(&self, tell: fn(&str)) -> Result<String, String> {
+        tell(&format!("{:<26}{:>10}{:>10}{:>10}{:>10}", "", "least", "median", "most", "an hour"));
+        let mut verdicts = Vec::new();
+        for (column, (name, rule)) in FIGURES.into_iter().enumerate() {
+            let point = |(seconds, row): &(f64, [f64; FIGURES.len()])| Point {
+                seconds: *seconds,
+                value: row[column],
+                data_bytes: row[0] * MIB,
+            };
+            let points: Vec<Point> = self.rows.iter().map(point).collect();
+            let mut values: Vec<f64> = points.iter().map(|it| it.value).collect();
+            values.sort_unstable_by(f64::total_cmp);
+            let [least, median, most] = [0, 1, 2].map(|half| values[(values.len() - 1) * half / 2]);
+            let found = fit(&points, rule.unwrap_or(Rule { noise: 0.0, per_data_byte: 0.0 }));
+            let verdict = found.map_or_else(String::new, |it| {
+                let judged =
+                    format!("  {:?}: {:+.1}, tolerated {:.1}", it.verdict, it.growth, it.tolerance);
+                format!("{:>+10.1}{}", it.per_hour, if rule.is_some() { &judged } else { "" })
+            });
+            tell(&format!("{name:<26}{least:>10.1}{median:>10.1}{most:>10.1}{verdict}"));
+            verdicts.extend(rule.and(found).map(|it| (it.verdict, name)));
+        }
+        if verdicts.is_empty() {
+            let (count, minutes) = (self.rows.len(), DURATION_MIN.as_secs() / 60);
+            tell(&format!(
+                "GROWTH IS NOT JUDGED: {count} samples are too few, or span less than {minutes} minutes"
+            ));
+            return Ok("growth not judged".to_owned());
+        }
+        let [leaks, unclear] = [Verdict::Leak, Verdict::Unclear].map(|verdict| {
+            let names = verdicts.iter().filter(|it| it.0 == verdict).map(|it| it.1);
+            names.collect::<Vec<_>>().join("; ")
+        });
+        match (leaks.is_empty(), unclear.is_empty()) {
+            (false, _) => Err(format!("growth that the data does not explain: {leaks}")),
+            (true, false) => Ok(format!("UNCLEAR growth, for a longer run to judge ({unclear})")),
+            (true, true) => Ok("no leak".to_owned()),
+        }
+    }
+}
+
+/// The largest value of the metrics that begin so.
+fn largest(page: &str, prefix: &str) -> Result<f64, String> {
+    let lines = page.lines().filter(|line| line.starts_with(prefix));
+    let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
+    values.reduce(f64::max).ok_or_else(|| format!("the metrics have no {prefix}"))
+}
+
+fn entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {
+    let entries = std::fs::read_dir(format!("/proc/{}/{directory}", member.program().id()));
+    entries.map(|it| it.count() as f64).map_err(|error| format!("{}: {error}", member.name))
+}
+
+/// The blocks of all files below a directory. Files that vanish meanwhile do not count.
+fn disk_bytes(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let bytes = entries.map(|entry| match entry.metadata() {
+        Ok(about) if about.is_dir() => disk_bytes(&entry.path()),
+        about => about.map_or(0, |it| it.blocks() * 512),
+    });
+    bytes.sum()
+}

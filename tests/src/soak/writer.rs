@@ -1,0 +1,392 @@
+//! A client of the soak that sends all families of commands, and checks each reply.
+//!
+//! | keys | level | checked by |
+//! |---|---|---|
+//! | `book:*`: strings that are set and deleted, and some that stay for the whole run | `quorum` | a [`Book`] |
+//! | `model:*`: strings, counters, bits, hashes; alone, in `MULTI`, in scripts | `linearizable` | a [`Key`] each |
+//! | `shared:*`: counters of all clients | `quorum` | the board |
+//! | `brief:*`: each is new, and expires or is deleted, which makes tombstones | `linearizable` | the clock |
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use gridkv_core::resp::Value;
+
+use super::board::Board;
+use super::model::{Key, Request, Step};
+use crate::client::{bulk, encode, ok, text};
+use crate::cluster::Endpoint;
+use crate::cluster::book::{Book, Fate};
+use crate::cluster::caller::{Caller, Told, connect};
+
+const BOOK_KEY_COUNT: usize = 150;
+/// The first keys of the book are written once.
+const LASTING_KEY_COUNT: usize = 20;
+const MODEL_KEY_COUNT: usize = 80;
+/// The families of the model's keys, which take turns.
+const FAMILIES: [&str; 4] = ["strings", "counters", "bits", "hashes"];
+
+/// Time by which the clocks of nodes that serve may differ, with room to spare. At `quorum` a write may lose against one that
+/// is less than this older, and a key may end early or late by this.
+const CLOCK_MARGIN: Duration = Duration::from_millis(1_500);
+const BRIEF_LIFE: Duration = Duration::from_secs(4);
+
+/// A client, with all that it knows of its keys.
+#[derive(Debug)]
+pub(super) struct Writer {
+    number: u16,
+    rng: Rng,
+    endpoints: Vec<Endpoint>,
+    plain: Caller,
+    agreed: Caller,
+    book: Book,
+    book_rests: Vec<Rest>,
+    keys: Vec<(Key, Rest)>,
+    /// The lasting keys that were written, with the round of that.
+    lasting: Vec<(usize, u64)>,
+    briefs: VecDeque<Brief>,
+    /// Makes values, names and messages unique.
+    serial: u64,
+}
+
+/// The time and the round before which a key is not written.
+#[derive(Clone, Copy, Debug, Default)]
+struct Rest {
+    until: Option<Instant>,
+    round: u64,
+}
+
+impl Rest {
+    /// After a write with an unknown outcome. A stopped node may still run it, until the cluster has recovered; after one more
+    /// round none does.
+    fn after_doubt(board: &Board) -> Self {
+        Self { until: None, round: board.round() + 2 }
+    }
+
+    fn is_over(&self, board: &Board) -> bool {
+        self.round <= board.round() && self.until.is_none_or(|until| until < Instant::now())
+    }
+}
+
+/// A key that expires soon.
+#[derive(Debug)]
+struct Brief {
+    name: String,
+    lives_until: Instant,
+    gone_at: Instant,
+}
+
+impl Writer {
+    pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
+        Self {
+            number,
+            rng,
+            plain: Caller::new(endpoints.clone(), None),
+            agreed: Caller::new(endpoints.clone(), Some("linearizable")),
+            endpoints,
+            book: Book::new(number, BOOK_KEY_COUNT),
+            book_rests: vec![Rest::default(); BOOK_KEY_COUNT],
+            keys: vec![Default::default(); MODEL_KEY_COUNT],
+            lasting: Vec::new(),
+            briefs: VecDeque::new(),
+            serial: 0,
+        }
+    }
+
+    /// Sends a request or a few.
+    pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
+        self.serial += 1;
+        match self.rng.u16(..400) {
+            0..100 => self.use_book(board),
+            100..280 => self.use_model(board),
+            280..310 => self.use_shared(board),
+            310..365 => self.use_brief(board),
+            365..390 => self.publish(board),
+            390..392 => self.scan(board),
+            392..396 => {
+                self.walk_away();
+                Ok(())
+            }
+            _ => {
+                self.plain.move_on();
+                self.agreed.move_on();
+                Ok(())
+            }
+        }
+    }
+
+    /// Reads a key, so that a lost write is not painted over, and writes it.
+    fn use_book(&mut self, board: &Board) -> Result<(), String> {
+        let key = self.rng.usize(..BOOK_KEY_COUNT);
+        let name = self.book.key_name(key);
+        let Told::Value(found) = board.ask(&mut self.plain, "strings", &[vec!["GET", &name]])?
+        else {
+            return Ok(());
+        };
+        self.book.check(key, bytes(&found)?, false)?;
+        if !self.book_rests[key].is_over(board) {
+            return Ok(());
+        }
+        let is_lasting = key < LASTING_KEY_COUNT;
+        let len_max = if self.rng.u8(..30) == 0 { 60_000 } else { 2_000 };
+        let is_deletion = !is_lasting && self.rng.u8(..4) == 0;
+        let (write, value) = self.book.begin(is_deletion, self.rng.usize(..len_max));
+        let words: Vec<&[u8]> = match &value {
+            Some(value) => vec![b"SET", name.as_bytes(), value],
+            None => vec![b"DEL", name.as_bytes()],
+        };
+        let fate = match board.ask(&mut self.plain, "strings", &[words])? {
+            // A deletion that finds nothing is only a read.
+            Told::Value(Value::Integer(0)) => return self.book.check(key, None, false),
+            Told::Value(reply) if reply == ok() || reply == Value::Integer(1) => Fate::Done,
+            Told::Value(other) => return Err(format!("{name}: a write is answered {other:?}")),
+            Told::Refused(_) => Fate::Refused,
+            Told::Unknown(_) => Fate::Unknown,
+        };
+        self.book.end(key, write, fate);
+        self.book_rests[key] = match fate {
+            Fate::Done if is_lasting => {
+                self.lasting.push((key, board.round()));
+                Rest { until: None, round: u64::MAX }
+            }
+            Fate::Unknown => Rest::after_doubt(board),
+            _ => Rest { until: Some(Instant::now() + CLOCK_MARGIN), round: 0 },
+        };
+        Ok(())
+    }
+
+    fn model_name(&self, key: usize) -> String {
+        format!("model:{}:{key}", self.number)
+    }
+
+    fn use_model(&mut self, board: &Board) -> Result<(), String> {
+        let key = self.rng.usize(..MODEL_KEY_COUNT);
+        let (name, family) = (self.model_name(key), FAMILIES[key % FAMILIES.len()]);
+        let may_write = self.keys[key].1.is_over(board);
+        let (family, request) = match self.rng.u8(..10) {
+            kind if kind < 2 || !may_write => (family, whole_read(key)),
+            2 => ("transactions", Request::Block((0..3).map(|_| self.draw(family)).collect())),
+            3 => ("scripts", Request::Script((0..3).map(|_| self.draw(family)).collect())),
+            _ => (family, Request::Single(self.draw(family))),
+        };
+        let (model, rest) = &mut self.keys[key];
+        match board.ask(&mut self.agreed, family, &request.commands(&name))? {
+            Told::Value(reply) => {
+                board.served(self.number);
+                model.answered(&request, &reply).map_err(|wrong| format!("{name}: {wrong}"))?;
+            }
+            Told::Unknown(_) if request != whole_read(key) => {
+                model.doubt(&request);
+                *rest = Rest::after_doubt(board);
+            }
+            Told::Refused(_) | Told::Unknown(_) => {}
+        }
+        Ok(())
+    }
+
+    fn draw(&mut self, family: &str) -> Step {
+        // Some hashes pass 4 KiB, from where on only differences travel between nodes.
+        let value = format!("{}{}", self.serial, ".".repeat(self.rng.usize(..1_000)));
+        let (field, number) = (self.rng.u8(..16), self.rng.i64(1..100));
+        match (family, self.rng.u8(..40)) {
+            (_, 0) => Step::Delete,
+            (_, 1..3) => Step::Expire,
+            (_, 3..6) => Step::Persist,
+            ("strings", 6..16) => Step::Swap(value),
+            ("strings", 16..20) => Step::SetIfAbsent(value),
+            ("strings", 20..24) => Step::SetExpiring(value),
+            ("strings", 24..28) => Step::Take,
+            ("strings", _) => Step::Append(value),
+            ("counters", kind) => Step::Add(if kind < 16 { -number } else { number }),
+            ("bits", 6..12) => Step::CountBits,
+            ("bits", _) => Step::SetBit(self.rng.usize(..300), self.rng.bool()),
+            (_, 6..12) => Step::DeleteField(format!("text{field}")),
+            (_, 12..20) => Step::AddToField(format!("sum{}", field % 4), number),
+            _ => Step::SetField(format!("text{field}"), value),
+        }
+    }
+
+    fn use_shared(&mut self, board: &Board) -> Result<(), String> {
+        let index = self.rng.usize(..board.notes().counters.len());
+        let (name, floor) = (format!("shared:{index}"), board.notes().counters[index].begin());
+        match board.ask(&mut self.plain, "shared counters", &[vec!["INCR", &name]])? {
+            Told::Value(Value::Integer(reply)) => {
+                let checked = board.notes().counters[index].answered(floor, reply);
+                return checked.map_err(|wrong| format!("{name}: {wrong}"));
+            }
+            Told::Value(other) => return Err(format!("{name}: INCR is answered {other:?}")),
+            Told::Refused(_) => board.notes().counters[index].refused(),
+            Told::Unknown(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Reads a key that should have expired, or one that should not; or deletes one; or makes one. Most are never asked for again.
+    fn use_brief(&mut self, board: &Board) -> Result<(), String> {
+        let (asked_at, kind) = (Instant::now(), self.rng.u8(..6));
+        let brief = match kind {
+            0 | 1 => self.briefs.pop_back(),
+            2 if self.briefs.front().is_some_and(|it| it.gone_at < asked_at) => {
+                self.briefs.pop_front()
+            }
+            _ => None,
+        };
+        let Some(Brief { name, lives_until, gone_at }) = brief else {
+            return self.make_brief(board);
+        };
+        let words = vec![if kind == 0 { "GETDEL" } else { "GET" }, &name];
+        match board.ask(&mut self.agreed, "expiry", &[words])? {
+            Told::Value(Value::Null) if Instant::now() < lives_until => {
+                Err(format!("{name} is gone before its time"))
+            }
+            Told::Value(found) if found != Value::Null && gone_at < asked_at => {
+                Err(format!("{name} is there {:?} after its time", asked_at - gone_at))
+            }
+            Told::Value(found) if found != Value::Null && found != bulk(&name) => {
+                Err(format!("{name} holds {found:?}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn make_brief(&mut self, board: &Board) -> Result<(), String> {
+        let name = format!("brief:{}:{}", self.number, self.serial);
+        let (life, asked_at) = (BRIEF_LIFE.as_millis().to_string(), Instant::now());
+        let words = vec!["SET", &name, &name, "PX", &life];
+        if board.ask(&mut self.agreed, "expiry", &[words])? == Told::Value(ok()) {
+            let lives_until = asked_at + BRIEF_LIFE - CLOCK_MARGIN;
+            let gone_at = Instant::now() + BRIEF_LIFE + CLOCK_MARGIN;
+            self.briefs.push_back(Brief { name, lives_until, gone_at });
+        }
+        if self.briefs.len() > 200 {
+            self.briefs.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Messages keep their order for one connection, so each names it.
+    fn publish(&mut self, board: &Board) -> Result<(), String> {
+        let message = format!("{} {} {}", self.number, self.plain.connection_number(), self.serial);
+        board.ask(&mut self.plain, "pub/sub", &[vec!["PUBLISH", "news", &message]]).map(drop)
+    }
+
+    /// A walk that comes to its end shows each key that was there all the time.
+    fn scan(&mut self, board: &Board) -> Result<(), String> {
+        let (pattern, round) = (format!("book:{}:*", self.number), board.round());
+        let ask = |words: &[&str]| board.ask(&mut self.plain, "scans", &[words.to_vec()]);
+        let Some(shown) = walk(&pattern, ask)? else { return Ok(()) };
+        let lasting = self.lasting.iter().filter(|(_, written_in)| *written_in < round);
+        let mut names = lasting.map(|(key, _)| self.book.key_name(*key));
+        names.find(|it| !shown.contains(it)).map_or(Ok(()), |it| Err(format!("SCAN misses {it}")))
+    }
+
+    /// Leaves a connection in the middle of things. The node has to free what it has kept for it.
+    fn walk_away(&mut self) {
+        let endpoint = &self.endpoints[self.rng.usize(..self.endpoints.len())];
+        let Some(connection) = connect(endpoint) else { return };
+        let name = self.model_name(0);
+        let mut bytes = encode(&["SCAN", "0", "COUNT", "5"]);
+        bytes.extend(encode(&["WATCH", &name]));
+        bytes.extend(encode(&["MULTI"]));
+        bytes.extend(encode(&["SET", &name, "never"]));
+        bytes.truncate(self.rng.usize(1..=bytes.len()));
+        // The node may be down by now.
+        let _ = std::io::Write::write_all(&mut connection.stream(), &bytes);
+    }
+
+    /// Reads all its keys from one node, at three levels. Returns their number.
+    pub(super) fn check_all(&mut self, board: &Board, node: &Endpoint) -> Result<usize, String> {
+        for level in ["linearizable", "quorum", "one"] {
+            let mut reader = Reader::new(board, node, level);
+            let settles = level == "linearizable";
+            for key in 0..BOOK_KEY_COUNT {
+                let name = self.book.key_name(key);
+                reader.check(&["GET", &name], |it| self.book.check(key, bytes(it)?, settles))?;
+            }
+            for key in 0..MODEL_KEY_COUNT {
+                let (request, name) = (whole_read(key), self.model_name(key));
+                let (mut copy, model) = (self.keys[key].0.clone(), &mut self.keys[key].0);
+                let model = if settles { model } else { &mut copy };
+                reader.check(&request.commands(&name)[0], |it| model.answered(&request, it))?;
+            }
+        }
+        Ok(BOOK_KEY_COUNT + MODEL_KEY_COUNT)
+    }
+
+    /// Checks which of its keys a walk has shown, and takes them out of `shown`.
+    pub(super) fn check_shown(&self, shown: &mut BTreeSet<String>) -> Result<(), String> {
+        let mut check = |name: String, allows: &dyn Fn(bool) -> bool| {
+            let is_shown = shown.remove(&name);
+            let verb = if is_shown { "shows" } else { "misses" };
+            allows(is_shown).then_some(()).ok_or_else(|| format!("SCAN {verb} {name}"))
+        };
+        for key in 0..BOOK_KEY_COUNT {
+            check(self.book.key_name(key), &|it| self.book.allows(key, it))?;
+        }
+        let mut keys = self.keys.iter().enumerate();
+        keys.try_for_each(|(key, (model, _))| check(self.model_name(key), &|it| model.allows(it)))
+    }
+}
+
+/// Reads from one node of a cluster without faults.
+#[derive(Debug)]
+pub(super) struct Reader<'a> {
+    board: &'a Board,
+    caller: Caller,
+    level: &'static str,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(board: &'a Board, node: &Endpoint, level: &'static str) -> Self {
+        Self { board, caller: Caller::new(vec![node.clone()], Some(level)), level }
+    }
+
+    /// Asks until there is a reply, and judges it. At `one` it is the node's own copy, which has time to catch up.
+    pub(super) fn check<T: AsRef<str> + AsRef<[u8]>>(
+        &mut self,
+        words: &[T],
+        mut judge: impl FnMut(&Value) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let what = format!("{} at {}", AsRef::<str>::as_ref(&words[1]), self.level);
+        let verdict = self.board.until(&what, || match self.caller.ask(words) {
+            Told::Value(reply) if self.level == "one" => judge(&reply).map(Ok),
+            Told::Value(reply) => Ok(judge(&reply)),
+            Told::Refused(why) | Told::Unknown(why) => Err(why),
+        });
+        verdict?.map_err(|wrong| format!("{what}: {wrong}"))
+    }
+}
+
+/// The keys that a `SCAN` shows; `None` if one of its requests fails.
+pub(super) fn walk(
+    pattern: &str,
+    mut ask: impl FnMut(&[&str]) -> Result<Told, String>,
+) -> Result<Option<BTreeSet<String>>, String> {
+    let (mut cursor, mut shown) = ("0".to_owned(), BTreeSet::new());
+    loop {
+        let told = ask(&["SCAN", &cursor, "MATCH", pattern, "COUNT", "500"])?;
+        let Told::Value(Value::Array(reply)) = told else { return Ok(None) };
+        let [next, Value::Array(names)] = &reply[..] else {
+            return Err(format!("SCAN is answered {reply:?}"));
+        };
+        shown.extend(names.iter().map(text));
+        cursor = text(next);
+        if cursor == "0" {
+            return Ok(Some(shown));
+        }
+    }
+}
+
+fn whole_read(key: usize) -> Request {
+    let is_hash = FAMILIES[key % FAMILIES.len()] == "hashes";
+    Request::Single(if is_hash { Step::Fields } else { Step::Get })
+}
+
+fn bytes(reply: &Value) -> Result<Option<&[u8]>, String> {
+    match reply {
+        Value::Null => Ok(None),
+        Value::Bulk(bytes) => Ok(Some(bytes)),
+        other => Err(format!("GET is answered {other:?}")),
+    }
+}
