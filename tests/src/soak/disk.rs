@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::process::tool;
 
@@ -30,13 +30,16 @@ impl Disk {
         Ok(Self(directory.to_owned()))
     }
 
-    /// Takes all room that is free. Call it again for room that the node frees meanwhile.
-    pub(super) fn fill(&self) -> Result<(), String> {
+    /// Takes all free room but `spared_bytes`. Call it again for room that the node frees meanwhile.
+    pub(super) fn fill(&self, spared_bytes: u64) -> Result<(), String> {
         let file = File::options().create(true).append(true).open(self.0.join("filler"));
         let file = file.map_err(|error| format!("the filler: {error}"))?;
         for len in [256 << 20, 4 << 20, 64 << 10] {
             let end = || file.metadata().map_or(0, |it| it.len());
-            while fallocate(&file, FallocateFlags::empty(), end(), len).is_ok() {}
+            let room = || statvfs(&self.0).map_or(0, |it| it.f_bavail * it.f_frsize);
+            while room() >= spared_bytes + len
+                && fallocate(&file, FallocateFlags::empty(), end(), len).is_ok()
+            {}
         }
         Ok(())
     }

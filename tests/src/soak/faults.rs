@@ -167,9 +167,12 @@ impl Injection<'_> {
         let (mut caller, mut count) = (Caller::new(vec![endpoint], None), 0);
         let site = &mut self.stage.places[place];
         let disk = site.disk.as_ref()?;
+        // `lsm` counts this as full. If it meets the very end of a disk, it needs a restart: see `backends.md`.
+        let is_lsm = site.member.arguments.iter().any(|it| it == "lsm");
+        let spared_bytes = if is_lsm { 256 << 20 } else { 0 };
         self.board.until("a full disk", || {
             for _ in 0..4 {
-                disk.fill()?;
+                disk.fill(spared_bytes)?;
                 caller.ask(&["SET", &format!("ballast:{count}"), &ballast, "EX", "10"]);
                 count += 1;
             }
