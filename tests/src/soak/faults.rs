@@ -12,7 +12,7 @@ use super::certificate;
 use super::stage::{ELDER, Stage};
 use crate::client::ok;
 use crate::cluster::caller::{Caller, Told};
-use crate::cluster::free_address;
+use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
 use crate::program;
 
@@ -235,16 +235,32 @@ impl Injection<'_> {
         Ok("of all nodes, and the cluster's secret".to_owned())
     }
 
+    /// Waits until slots have moved to so many members. That may take any time, as long as it advances.
+    fn follow_move(&mut self, member_count: usize) -> Result<(), String> {
+        let (elder, mut left) = (self.stage.member(ELDER), u64::MAX);
+        while left > 0 {
+            left = self.board.until("slots to move", || {
+                let status = elder.status();
+                let moving = status["moving"].as_u64().unwrap_or(0);
+                let has_begun = moving > 0 || alive_count(&status) == member_count;
+                (has_begun && moving < left).then_some(moving).ok_or_else(|| status.to_string())
+            })?;
+        }
+        Ok(())
+    }
+
     fn replace_member(&mut self) -> Result<String, String> {
         let old = self.choose(|it| it != ELDER);
         self.board.notes().moves += 1;
         let new = self.stage.add(self.board)?;
+        self.follow_move(4)?;
         self.stage.recover(self.board)?;
         let admin = self.stage.member(old).program().admin.to_string();
         self.board.until("the order to leave", || {
             let ended = program::run(program::command(&["leave", "--no-wait", "--admin", &admin]));
             ended.status.success().then_some(()).ok_or(ended.err)
         })?;
+        self.follow_move(3)?;
         self.stage.end(self.board, old, None)?;
         self.stage.recover(self.board)?;
         self.board.notes().moves += 1;
