@@ -17,6 +17,8 @@ use crate::cluster::Member;
 const MIB: f64 = 1_048_576.0;
 const MEMORY: Rule = Rule { noise: 2.0, per_data_byte: 3.0 / MIB };
 const DISK: Rule = Rule { noise: 4.0, per_data_byte: 3.0 / MIB };
+/// Their number follows the rate of requests, which rises when a shared machine gets quiet. Leaked ones pass this in minutes.
+const TOMBSTONES: Option<Rule> = count(2_000.0);
 
 const fn count(noise: f64) -> Option<Rule> {
     Some(Rule { noise, per_data_byte: 0.0 })
@@ -30,10 +32,10 @@ const FIGURES: [(&str, Option<Rule>); 13] = [
     ("descriptors", count(4.0)),
     ("threads", count(3.0)),
     ("disk, MiB", Some(DISK)),
-    ("tombstones", count(500.0)),
+    ("tombstones", TOMBSTONES),
     ("promises", count(500.0)),
     ("disk of the others, MiB", Some(DISK)),
-    ("tombstones of the others", count(500.0)),
+    ("tombstones of the others", TOMBSTONES),
     ("latency p50, ms", None),
     ("latency p99, ms", None),
     ("longest turn, ms", None),
