@@ -109,7 +109,10 @@ fn packages_depend_only_downwards() {
             vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
         ),
         ("gridkv-sim", vec!["gridkv-cluster", "gridkv-core", "gridkv-storage"]),
-        ("gridkv-tests", vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net"]),
+        (
+            "gridkv-tests",
+            vec!["gridkv", "gridkv-cluster", "gridkv-core", "gridkv-net", "gridkv-storage"],
+        ),
     ]);
     let mut seen = BTreeSet::new();
     for package in PACKAGES {
