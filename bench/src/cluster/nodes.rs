@@ -246,7 +246,7 @@ fn drain(program: &Path, address: Ipv4Addr) -> Result<(), String> {
     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// Checks that a node serves and sees `count` members alive; otherwise returns its answer.
+/// Checks that a node serves, sees `count` members alive and all slots in their places; otherwise returns its answer.
 fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     let admin = format!("{}:{ADMIN_PORT}", node.address);
     let output = Command::new(program)
@@ -261,10 +261,15 @@ fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let alive = members.iter().filter(|it| it["state"] == "alive").count();
     let standing = status["standing"].as_str().unwrap_or("unknown");
-    if standing == "serving" && alive == count {
+    // Until the slots of a new cluster have moved, some have a single copy, and refuse writes.
+    let moving = status["moving"].as_u64().unwrap_or(0);
+    if standing == "serving" && alive == count && moving == 0 {
         return Ok(());
     }
-    Err(format!("{} is {standing} and sees {alive} of {count} members alive", node.address))
+    Err(format!(
+        "{} is {standing}, sees {alive} of {count} members alive, and {moving} slots on their way",
+        node.address
+    ))
 }
 
 pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, Error> {
