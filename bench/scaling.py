@@ -1,0 +1,112 @@
+#!/usr/bin/env python3
+"""What a request costs as cores, keys, values, connections and nodes become more, beside Valkey or Redis.
+
+    bench/scaling.py PROGRAMS PEER [SECTION...]     # the directory with gridkv and gridkv-bench; a program
+
+Sections: cores, keys, values, connections, nodes. Figures are microseconds of the servers' processor time for a request,
+medians of three rounds; those of the peer, in brackets, tell what the machine does to any server. `keys` needs 12 GB of
+memory, `connections` 20,000 descriptors.
+"""
+import json
+import resource
+import subprocess
+import sys
+import tempfile
+from statistics import median
+
+from hashes import resident_bytes
+from transactions import Server
+
+PORT = ["--listen", "127.0.0.1:{port}"]
+
+
+def ours(*options, cpus="0"):
+    return Server([f"{sys.argv[1]}/gridkv", *"--storage memory --admin off --cpus".split(), cpus, *PORT, *options])
+
+
+def theirs():
+    return Server(["taskset", "-c", "0", sys.argv[2], "--port", "{port}", "--save", "", "--maxclients", "19950"])
+
+
+def bench(*words):
+    with tempfile.NamedTemporaryFile() as report:
+        words = [f"{sys.argv[1]}/gridkv-bench", *words, "--client-cpus", 1, "--json", report.name]
+        done = subprocess.run(map(str, words), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        if done.returncode:
+            sys.exit(done.stderr)
+        return json.load(open(report.name))
+
+
+def cost(server, *options):
+    report = bench("run", f"resp://127.0.0.1:{server.address[1]}", "--rounds", 3, "--warmup", "300ms", "--duration", "1s", *options)
+    return median(it["server_cpu_us_per_request"] for it in report["rounds"])
+
+
+def get_and_set(server, *options):
+    return cost(server, "--load", "--reads", 1, *options), cost(server, "--reads", 0, *options)
+
+
+def head(*names):
+    print("\n| " + " | ".join(names) + " |\n|---" + "|---:" * (len(names) - 1) + "|")
+
+
+def row(name, figures, others=None):
+    cells = [f"{it:,.2f}" for it in figures]
+    cells = [f"{cell} ({other:,.2f})" for cell, other in zip(cells, others)] if others else cells
+    print(f"| {name} |", " | ".join(cells), "|", flush=True)
+
+
+def beside_peer(name, measure, *options):
+    """One server after the other, so that each has all the memory."""
+    with ours(*options) as server:
+        figures = measure(server)
+    with theirs() as server:
+        row(name, figures, measure(server))
+
+
+def cores():
+    """With two cores, the load shares a processor with one of them."""
+    head("cores", "GET", "SET", "GET, pipeline 16", "SET, pipeline 16")
+    for count, cpus in ((1, "0"), (2, "0,1")):
+        with ours("--cores", str(count), cpus=cpus) as server:
+            row(count, [it for depth in (1, 16) for it in get_and_set(server, "-P", depth)])
+
+
+def keys():
+    head("keys with 16 bytes, pipeline 16", "GET", "SET", "resident bytes a key")
+    for count in (1_000_000, 10_000_000, 100_000_000):
+        options = ["--keys", count, "--value-size", 16, "-P", 16]
+        beside_peer(f"{count:,}", lambda it: (*get_and_set(it, *options), resident_bytes(it) / count))
+
+
+def values():
+    head("bytes of a value, 8 connections", "GET", "SET")
+    for size in (16 << 2 * step for step in range(11)):
+        options = ["--keys", min(10_000, (256 << 20) // size), "--value-size", size, "-c", 8]
+        beside_peer(f"{size:,}", lambda it: get_and_set(it, *options))
+
+
+def connections():
+    head("connections that are all busy", "GET", "SET")
+    for count in (1, 10, 100, 1_000, 10_000, 19_800):
+        beside_peer(f"{count:,}", lambda it: get_and_set(it, "--keys", 10_000, "-c", count), "--max-clients", "19850")
+
+
+def nodes():
+    """All nodes share one processor, and the figure is their sum."""
+    head("nodes, at quorum, pipeline 16", "GET", "SET")
+    for count in (1, 2, 3, 5, 7, 9):
+        cluster = ["cluster", "--nodes", count, "--node", "--storage memory --cores 1", "--server-cpus", 0]
+        load = ["--load", "--keys", 100_000, "-c", 10 * count, "-P", 16, "--duration", "2s"]
+        reports = (bench(*cluster, *load, "--reads", reads) for reads in (1, 0))
+        row(count, [it["figures"]["server"]["cpu_us_per_request"] for it in reports])
+
+
+if __name__ == "__main__":
+    sections = {it.__name__: it for it in (cores, keys, values, connections, nodes)}
+    if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(sections):
+        sys.exit(__doc__)
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    for name in sys.argv[3:] or sections:
+        sections[name]()
