@@ -145,9 +145,9 @@ pub(crate) struct SnapshotFigures {
 
 struct SnapshotState {
     figures: SnapshotFigures,
-    /// The name of the last snapshot that has ended, with its directory or the reason for its
-    /// failure.
-    last: Option<(String, Result<String, String>)>,
+    /// The name of this node's latest part of a snapshot of all members; once it has ended, with its directory or the
+    /// reason for its failure.
+    part: Option<(String, Option<Result<String, String>>)>,
     thread: Option<JoinHandle<()>>,
     /// When the next scheduled snapshot is due.
     due_at: Option<Instant>,
@@ -184,7 +184,7 @@ impl Snapshots {
         };
         let state = Mutex::new(SnapshotState {
             figures,
-            last: None,
+            part: None,
             thread: None,
             due_at,
             shared_count: 0,
@@ -276,11 +276,12 @@ impl Snapshots {
         self.state().figures
     }
 
-    /// The result of the last snapshot, if it has that name and has ended.
+    /// The result of this node's part of the snapshot of all members with that name; `None` while it is being taken.
     pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
-        let state = self.state();
-        let last = state.last.as_ref().filter(|_| state.figures.begun_at.is_none());
-        last.filter(|(its, _)| its == name).map(|(_, outcome)| outcome.clone())
+        match &self.state().part {
+            Some((its, outcome)) if its == name => outcome.clone(),
+            _ => Some(Err("the node has restarted since, or begun another snapshot".to_owned())),
+        }
     }
 
     /// Waits until no snapshot is being taken.
@@ -302,10 +303,12 @@ impl Snapshots {
         &self,
         took: Duration,
         taken: Option<(WallTime, u64)>,
-        last: (String, Result<String, String>),
+        part: Option<Result<String, String>>,
     ) {
         let mut state = self.state();
-        state.last = Some(last);
+        if let (Some((_, outcome)), Some(_)) = (&mut state.part, &part) {
+            *outcome = part;
+        }
         let figures = &mut state.figures;
         figures.begun_at = None;
         figures.took = Some(took);
@@ -365,6 +368,9 @@ pub(crate) fn start(
         return Err(SnapshotError::UnderWay);
     }
     let begun_at = Instant::now();
+    if cut.is_some() {
+        state.part = Some((name.as_str().to_owned(), None));
+    }
     if cut.is_some() && name.as_str().starts_with(SCHEDULED) {
         state.shared_count += 1;
         state.due_at = handle.node().config.snapshot_every.map(|every| begun_at + every);
@@ -424,8 +430,8 @@ impl Leader {
         }
         let known = taken.as_ref().ok().map(|(_, record_count)| (self.created_at, *record_count));
         let outcome = taken.as_ref().map(|(info, _)| info.path.display().to_string());
-        let last = (name.to_owned(), outcome.map_err(ToString::to_string));
-        self.handle.node().snapshots.end(took, known, last);
+        let part = self.cut.map(|_| outcome.map_err(ToString::to_string));
+        self.handle.node().snapshots.end(took, known, part);
         if taken.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
             self.handle.node().snapshots.state().is_left_out = true;
         }
