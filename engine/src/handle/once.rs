@@ -52,7 +52,7 @@ impl Once {
         Self { sequence: number, ..self.clone() }
     }
 
-    /// As [`Handle::increment`].
+    /// Adds `delta` to the integer under `key`. A repeat returns the sum of the first call, not the present value.
     ///
     /// # Errors
     ///
@@ -65,7 +65,7 @@ impl Once {
         self.run(key.as_ref(), id, 0, add).await.and_then(sized).map(i64::from_le_bytes)
     }
 
-    /// As [`HashHandle::increment`](crate::HashHandle::increment).
+    /// Adds `delta` to the integer in a field of a hash. An id counts for the whole key: each field needs another.
     ///
     /// # Errors
     ///
@@ -85,7 +85,7 @@ impl Once {
         self.run(key.as_ref(), id, bytes, add).await.and_then(sized).map(i64::from_le_bytes)
     }
 
-    /// As [`Handle::append`].
+    /// Appends to the value of `key`. A repeat returns the length after the first call, in bytes.
     ///
     /// # Errors
     ///

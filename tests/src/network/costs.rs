@@ -146,7 +146,7 @@ fn each(
 /// The requests of one command at one level.
 #[derive(Clone, Debug, Default)]
 struct Cell {
-    /// Of those that succeeded.
+    /// The latencies of the requests that succeeded; failed ones are only counted.
     times: Vec<Duration>,
     failed_count: usize,
 }

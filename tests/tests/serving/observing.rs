@@ -74,16 +74,19 @@ fn slow_log_shows_waits_for_stalled_core() {
         return;
     }
     let (long, keys) = (Duration::from_millis(100), node.key_of_each_shard());
+    // A node gives a new client to the core that has the fewest: each core gets some of these. They serve for all keys,
+    // since a core counts closed ones for a while, and the next three might all go to the other.
+    let mut clients = [node.connect(), node.connect(), node.connect()];
     for key in &keys {
-        // A node gives a new client to the core that has the fewest: each core gets some of these.
-        let mut clients = [node.connect(), node.connect(), node.connect()];
         assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
         let is_over = AtomicBool::new(false);
         let mut found = None;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let store = node.engine.handle().blocking();
-                while !is_over.load(Ordering::Relaxed) {
+                // A failure below is reported only when this thread has ended.
+                let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
+                while !is_over.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
                     store.run_on(key, move |_| std::thread::sleep(long)).expect("it runs");
                 }
             });
