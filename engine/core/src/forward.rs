@@ -95,6 +95,8 @@ struct CoreLink {
 pub(crate) struct CoreLinks {
     own: usize,
     links: Vec<CoreLink>,
+    /// A bit for each link that may have something to post, so that a turn costs no more with many cores.
+    unposted: Vec<u64>,
     /// Bytes of all unanswered requests.
     waiting_bytes: usize,
 }
@@ -111,7 +113,15 @@ impl CoreLinks {
             base: 0,
             waiting_bytes: 0,
         };
-        Self { own, links: (0..core_count).map(link).collect(), waiting_bytes: 0 }
+        let unposted = vec![0; core_count.div_ceil(64)];
+        Self { own, links: (0..core_count).map(link).collect(), unposted, waiting_bytes: 0 }
+    }
+
+    /// The link to a core, to add something that is to be posted.
+    #[inline]
+    fn fill(&mut self, core: usize) -> &mut CoreLink {
+        self.unposted[core / 64] |= 1 << (core % 64);
+        &mut self.links[core]
     }
 
     #[inline]
@@ -140,9 +150,10 @@ impl CoreLinks {
         arguments: &[&[u8]],
     ) {
         assert_ne!(core, self.own);
-        let link = &mut self.links[core];
+        let link = self.fill(core);
         if link.requests.is_full() {
-            let full = std::mem::replace(&mut link.requests, Requests::empty(self.own));
+            let next = Requests::empty(link.requests.from);
+            let full = std::mem::replace(&mut link.requests, next);
             link.full.push_back(full);
         }
         if link.requests.requests.is_empty() {
@@ -164,7 +175,7 @@ impl CoreLinks {
 
     /// Adds an answer to the next batch for `core`.
     pub(crate) fn answer(&mut self, core: usize, id: u64, part: Part, bytes: &[u8]) {
-        let answers = &mut self.links[core].answers;
+        let answers = &mut self.fill(core).answers;
         answers.bytes.extend_from_slice(bytes);
         answers.add(id, part, bytes.len());
     }
@@ -172,7 +183,7 @@ impl CoreLinks {
     /// Sends a message of a transaction to another core.
     pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
         assert_ne!(core, self.own);
-        self.links[core].steps.push(step);
+        self.fill(core).steps.push(step);
     }
 
     pub(crate) fn is_stopped(&self, core: usize) -> bool {
@@ -186,7 +197,7 @@ impl CoreLinks {
 
     /// Adds the answer whose `len` bytes were written last.
     pub(crate) fn end_answer(&mut self, core: usize, id: u64, part: Part, len: usize) {
-        self.links[core].answers.add(id, part, len);
+        self.fill(core).answers.add(id, part, len);
     }
 
     /// Matches the answers of a batch with their receivers.
@@ -235,14 +246,16 @@ impl CoreLinks {
     /// Posts the batches. `post` returns one for which there is no room; then the result is true.
     pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         let mut is_behind = false;
-        for (core, link) in self.links.iter_mut().enumerate() {
-            let refused = std::iter::from_fn(|| link.take_mail()).find_map(|mail| post(core, mail));
-            is_behind |= refused.is_some();
-            match refused {
-                None => {}
-                Some(Mail::Answers(batch)) => link.answers = batch,
-                Some(Mail::Steps(batch)) => link.steps = batch.0,
-                Some(Mail::Requests(batch)) => link.full.push_front(batch),
+        for (word, unposted) in self.unposted.iter_mut().enumerate() {
+            let mut left = std::mem::take(unposted);
+            while left != 0 {
+                let bit = left.trailing_zeros() as usize;
+                left &= left - 1;
+                let core = word * 64 + bit;
+                if !self.links[core].post(|mail| post(core, mail)) {
+                    *unposted |= 1 << bit;
+                    is_behind = true;
+                }
             }
         }
         is_behind
@@ -250,6 +263,17 @@ impl CoreLinks {
 }
 
 impl CoreLink {
+    /// Posts batches until `post` returns one. Returns true when none is left.
+    fn post(&mut self, post: impl FnMut(Mail) -> Option<Mail>) -> bool {
+        match std::iter::from_fn(|| self.take_mail()).find_map(post) {
+            None => return true,
+            Some(Mail::Answers(batch)) => self.answers = batch,
+            Some(Mail::Steps(batch)) => self.steps = batch.0,
+            Some(Mail::Requests(batch)) => self.full.push_front(batch),
+        }
+        false
+    }
+
     /// The next batch. Answers and steps go first: they make room.
     fn take_mail(&mut self) -> Option<Mail> {
         let own = self.requests.from;
