@@ -15,6 +15,7 @@ pub(crate) mod accept;
 pub(crate) mod commands;
 mod demand;
 pub(crate) mod feed;
+mod input;
 pub(crate) mod secure;
 pub(crate) mod session;
 mod strangers;
@@ -34,6 +35,7 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use smallvec::SmallVec;
 
 use self::demand::Demand;
+use self::input::{feed, rest_of};
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
 use crate::runtime::CoreState;
@@ -618,33 +620,6 @@ impl Server {
             None
         }
     }
-}
-
-/// The bytes from `consumed` on. The room of a long request is not kept for the beginning of the next one, as only the
-/// bytes are counted.
-fn rest_of(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
-    let rest = &input[consumed..];
-    if rest.len() < input.capacity() / 4 {
-        return rest.to_vec();
-    }
-    input.drain(..consumed);
-    input
-}
-
-/// Serves a session from the rest of its input, and from `bytes`, which follow it.
-fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
-    if session.input.is_empty() {
-        let (consumed, pause) = session.advance(state, bytes);
-        session.input.extend_from_slice(&bytes[consumed..]);
-        return pause;
-    }
-    let mut input = std::mem::take(&mut session.input);
-    input.extend_from_slice(bytes);
-    let (consumed, pause) = session.advance(state, &input);
-    if consumed < input.len() {
-        session.input = rest_of(input, consumed);
-    }
-    pause
 }
 
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long

@@ -73,6 +73,12 @@ impl Parser {
         self.partial.is_some()
     }
 
+    /// The length that the unfinished request has at least, by what it has announced; 0 between requests.
+    #[must_use]
+    pub fn announced_len(&self) -> usize {
+        self.partial.as_ref().map_or(0, |partial| partial.input_len_min)
+    }
+
     /// The argument that is arriving: its index, its announced length, and the command's name,
     /// which is the first argument. `None` while the name or the length has not arrived. `input`
     /// must be that of the last call of [`Parser::parse`].

@@ -377,6 +377,11 @@ impl Session {
         (count, consumed, stop)
     }
 
+    /// See [`Parser::announced_len`].
+    pub(super) fn announced_len(&self) -> usize {
+        self.parser.announced_len()
+    }
+
     fn limits(&self, state: &CoreState) -> Limits {
         let bulk_bytes_max = state.settings.max_value.max(KEY_BYTES_MAX);
         let limits = Limits::new(bulk_bytes_max, state.settings.input_limit);

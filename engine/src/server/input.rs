@@ -1,0 +1,83 @@
+//! The input of a connection that could not be served at once: mostly a request that has arrived in part.
+
+use super::session::{Pause, Session};
+use crate::runtime::CoreState;
+
+/// Room behind a long request for the beginning of the next one, which may arrive with its end.
+const SLACK_BYTES: usize = 64 << 10;
+
+/// Serves a session from the rest of its input, and from `bytes`, which follow it.
+pub(super) fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
+    if session.input.is_empty() {
+        let (consumed, pause) = session.advance(state, bytes);
+        session.input.extend_from_slice(&bytes[consumed..]);
+        return pause;
+    }
+    let mut input = std::mem::take(&mut session.input);
+    append(&mut input, bytes, session.announced_len());
+    let (consumed, pause) = session.advance(state, &input);
+    if consumed < input.len() {
+        session.input = rest_of(input, consumed);
+    }
+    pause
+}
+
+/// Appends to a request that will have `announced_len` bytes at least.
+///
+/// Each growth copies all that has arrived. Doubling would copy a long request once or twice over, so the room grows
+/// fourfold, in steps that end at its length. A client gets no more than that for announcing much.
+fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
+    let len = input.len() + bytes.len();
+    if len > input.capacity() && announced_len > len.max(SLACK_BYTES) {
+        let mut room = announced_len + SLACK_BYTES;
+        while room / 4 >= len {
+            room /= 4;
+        }
+        input.reserve(room - input.len());
+    }
+    input.extend_from_slice(bytes);
+}
+
+/// The bytes from `consumed` on. The room of a long request is not kept for the beginning of the next one, as only the
+/// bytes are counted.
+pub(super) fn rest_of(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
+    let rest = &input[consumed..];
+    if consumed > 0 && rest.len() < input.capacity() / 4 {
+        return rest.to_vec();
+    }
+    input.drain(..consumed);
+    input
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHUNK: [u8; 16 << 10] = [0; _];
+
+    /// The bytes that are copied while `len` of them arrive.
+    fn copied(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
+        let (mut input, mut copied) = (CHUNK.to_vec(), 0);
+        while input.len() < len {
+            let (before, room) = (input.len(), input.capacity());
+            append(&mut input, &CHUNK, announced_len(before));
+            copied += if input.capacity() == room { 0 } else { before };
+            assert!(input.capacity() <= 4 * input.len() + 3, "room follows what has arrived");
+            input = rest_of(input, 0);
+        }
+        copied
+    }
+
+    #[test]
+    fn long_value_is_mostly_copied_once() {
+        for len in [(1 << 20) + 40, 3 << 20, (16 << 20) + 40] {
+            assert!(copied(len, |_| len) < len * 2 / 5, "{len}");
+        }
+    }
+
+    #[test]
+    fn many_long_values_cost_linear_time() {
+        let end_of_value = |at: usize| (at + 1).next_multiple_of(100_000);
+        assert!(copied(16 << 20, end_of_value) < 32 << 20);
+    }
+}
