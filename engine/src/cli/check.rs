@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use gridkv_cluster::topology::agreement::kept_token_secret;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
-use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard};
+use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, has_only_logs};
 use serde_json::{Value, json};
 
 use super::{describe, flag, human, required, say};
@@ -33,7 +33,7 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let path = Path::new(required(matches, "data"));
-    let reports = match open(path).and_then(|directory| check(&directory)) {
+    let reports = match open(path).and_then(|directory| check_logs(&directory)) {
         Ok(reports) => reports,
         Err(problem) => {
             // Without standard error there is no place to report it.
@@ -67,6 +67,19 @@ fn open(path: &Path) -> Result<Directory, String> {
         })
     };
     opened.map_err(|error| describe(&error))
+}
+
+/// Fails for a directory of another backend, which would pass as a sound one without keys.
+fn check_logs(directory: &Directory) -> Result<Vec<ShardReport>, String> {
+    let reports = check(directory)?;
+    let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
+    if reports.iter().all(is_empty) && !has_only_logs(directory) {
+        return Err(
+            "only `--storage file` can be checked, and another backend has written this directory"
+                .to_owned(),
+        );
+    }
+    Ok(reports)
 }
 
 /// Checks all shards, as many at a time as there are processors.

@@ -25,6 +25,8 @@ pub(super) fn command() -> Command {
                 .help("has all members of the cluster take one"),
         )
         .args(admin_flags())
+        // A single node is asked as by a client: `--admin` would be ignored, and another node might answer.
+        .mut_arg("admin", |admin| admin.requires("cluster"))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {

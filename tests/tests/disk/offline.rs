@@ -87,6 +87,12 @@ fn check_explains_an_unreadable_directory() {
     let program = start(&data, &[]);
     let said = refused(&data);
     assert!(said.contains(&format!("in use by process {}", program.id())), "{said}");
+
+    let other = place.path().join("lsm");
+    let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
+    assert_eq!(program.connect().ask("SET key value"), ok());
+    assert!(program.terminate().success());
+    assert!(refused(&other).contains("another backend"));
 }
 
 /// A snapshot of a running node is checked and restored by the program.
@@ -101,6 +107,8 @@ fn live_snapshot_is_checked_and_restored() {
         assert_eq!(client.ask(&format!("SET key:{number} value-{number}")), ok());
     }
     let address = program.address.to_string();
+    let refused = run(command(&["snapshot", "--admin", &program.admin.to_string(), "first"]));
+    assert!(refused.err.contains("--cluster"), "it would ask the default address: {refused:?}");
     let refused = run(command(&["snapshot", "--listen", &address, "first"]));
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
     assert!(refused.err.starts_with("gridkv: the node refuses: NOAUTH"), "{refused:?}");
