@@ -47,6 +47,7 @@ macro_rules! links {
 [`NotAppliedReason`]: crate::NotAppliedReason
 [`Change`]: gridkv_cluster::topology::Change
 [`Config::lan`]: gridkv_cluster::swim::Config::lan
+[`Grants`]: ../../../src/gridkv_cluster/replication/lease.rs.html
 [`HybridClock`]: gridkv_cluster::HybridClock
 [`Member`]: gridkv_cluster::member::Member
 [`Mutation`]: gridkv_cluster::Mutation

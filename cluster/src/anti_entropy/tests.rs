@@ -159,13 +159,13 @@ impl Cluster {
                 let answer = answer(&self.copies[&to.0], &question, 100);
                 self.bytes += mutation.value.unwrap().len() + answer.len();
                 let is_whole = !self.behind.contains(&to.0);
-                let reply = Reply { request: ask.request, kind: ReplyKind::Compared { is_whole } };
+                let reply = Reply::new(ask.request, ReplyKind::Compared { is_whole });
                 let answer = mutation::access(&answer).unwrap();
                 self.own.on_reply(self.now, &self.copies[&self.number], to, reply, Some(&answer));
             }
             AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
-                let reply = Reply { request: ask.request, kind };
+                let reply = Reply::new(ask.request, kind);
                 self.own.on_merged(self.now, reply, self.refuses.flatten());
             }
             AntiEntropyOutput::Merge { ask, record } => {
@@ -174,7 +174,7 @@ impl Cluster {
                 let own = self.copies.get_mut(&self.number).unwrap().0.entry(token).or_default();
                 *own = (*own).max(record.version);
                 let kind = ReplyKind::Written { replaced: false };
-                self.own.on_merged(self.now, Reply { request: ask.request, kind }, None);
+                self.own.on_merged(self.now, Reply::new(ask.request, kind), None);
             }
             AntiEntropyOutput::CaughtUp { .. } => self.is_told_whole = true,
             AntiEntropyOutput::Forget(token, version) => {

@@ -19,12 +19,13 @@ use crate::token::{Slot, Token};
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, moving, topology};
 use crate::topology::{Change, Member, Topology};
-use crate::wire::message::{self, Ask, AskKind, Message, Reason, Reply, ReplyKind};
+use crate::wire::message::{self, Ask, AskKind, Lease, Message, Reason, Reply, ReplyKind};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
     quorums: Quorums { write: None, read: None },
     drift_max: Duration::from_millis(500),
+    has_read_leases: true,
     op_count_max: 32,
     op_bytes_max: 4 << 10,
 };
@@ -104,7 +105,11 @@ fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
         5 => ReplyKind::Clock,
         _ => ReplyKind::Refused { epoch: source.number(), reason: source.pick(&REASONS) },
     };
-    Reply { request, kind }
+    let lease = source.is_rare(4).then(|| Lease {
+        holder: NodeId(u16::from(source.byte() % 4)),
+        left_ms: source.number() as u32,
+    });
+    Reply { request, kind, lease }
 }
 
 /// Passes a message through a frame; one that cannot be parsed is dropped.

@@ -22,10 +22,9 @@
 
 use std::rc::Rc;
 
-use super::Archive;
 use super::op::Rank;
 use crate::model::Version;
-use crate::mutation::{self, Draft, Mutation};
+use crate::mutation::{self, Archive, Draft, Mutation};
 use crate::time::WallTime;
 
 /// True when a record has expired by this clock. A deletion never expires.
@@ -72,7 +71,7 @@ pub(super) fn tombstone(key: &[u8], version: Version) -> Archive {
 /// The rank of a record, which decides between two copies of a key.
 pub(super) fn rank_of(record: Option<&Mutation<'_>>) -> Rank {
     Rank {
-        version: super::version_of(record),
+        version: record.map_or(Version::ZERO, |it| it.version),
         has_value: record.is_some_and(|it| it.value.is_some()),
     }
 }

@@ -5,13 +5,12 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use crate::model::{NodeId, Version};
-use crate::mutation::Draft;
+use crate::mutation::{Archive, Draft};
 use crate::time::Instant;
 use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Reason;
 
-use super::Archive;
 use super::account::Charge;
 use super::quorum::Quorum;
 

@@ -9,12 +9,15 @@
 //! acknowledged before the read began is held by a majority, and this read has asked at least one
 //! of its replicas; so the agreed version is not older.
 
+use std::time::Duration;
+
 use smallvec::SmallVec;
 
-use super::Archive;
 use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
 use super::quorum::Quorum;
-use crate::model::NodeId;
+use crate::model::{NodeId, Version};
+use crate::mutation::Archive;
+use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 
 #[derive(Clone, Debug)]
@@ -27,6 +30,19 @@ pub(super) enum ReadProgress {
     Failed(Why),
 }
 
+/// What a read has to do with a [lease](super::lease).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Leasing {
+    No,
+    /// All other replicas that have answered so far have granted one, of `term` at least.
+    Asks {
+        sent: Now,
+        term: Duration,
+    },
+    /// Only the own copy is asked, and must have this version.
+    Holds(Version),
+}
+
 #[derive(Debug)]
 pub(super) struct QuorumRead {
     pub(super) common: Common,
@@ -37,12 +53,13 @@ pub(super) struct QuorumRead {
     /// The number of the try; answers to earlier tries do not count.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
+    pub(super) leasing: Leasing,
 }
 
 impl QuorumRead {
     pub(super) fn new(common: Common, targets: Targets, quorum: Quorum, must_agree: bool) -> Self {
-        let told = SmallVec::new();
-        Self { common, targets, quorum, must_agree, told, attempt: 0, is_decided: false }
+        let (told, leasing) = (SmallVec::new(), Leasing::No);
+        Self { common, targets, quorum, must_agree, told, attempt: 0, is_decided: false, leasing }
     }
 
     /// True when a record of this rank may be the answer, so that it has to be kept.
@@ -155,7 +172,7 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::model::{Timestamp, Version};
+    use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
     use crate::replication::op::Level;
     use crate::time::Instant;

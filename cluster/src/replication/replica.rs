@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 
-use super::View;
+use super::view::View;
 use crate::hash::delta;
 use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
@@ -233,7 +233,9 @@ impl Replica {
         }
         let fence = context.view.topology.collection.fence();
         let result = match kind {
-            AskKind::Read => self.read(records, request, token, mutation.key),
+            AskKind::Read | AskKind::ReadForLease => {
+                self.read(records, request, token, mutation.key)
+            }
             // Acknowledged writes below the fence are here already, or will arrive by a comparison.
             AskKind::Repair | AskKind::Write | AskKind::Prepare if version <= fence => {
                 probe!(kind == AskKind::Repair, "late for the fence");
@@ -277,7 +279,7 @@ impl Replica {
         let is_sure = self.is_sure(key, found.as_ref());
         probe!(self.is_overtaken(key), "overtaken read");
         let record = found.as_ref().map(mutation::encode);
-        let reply = Some(Reply { request, kind: ReplyKind::Found { is_sure } });
+        let reply = Some(Reply::new(request, ReplyKind::Found { is_sure }));
         Ok(Answer { reply, record, hold: Hold::Record })
     }
 
@@ -310,7 +312,7 @@ impl Replica {
             }
         };
         self.release(mutation);
-        let reply = Some(Reply { request, kind: ReplyKind::Written { replaced } });
+        let reply = Some(Reply::new(request, ReplyKind::Written { replaced }));
         Ok(Answer { reply, record: None, hold })
     }
 
@@ -329,7 +331,7 @@ impl Replica {
             _ => self.release(mutation),
         }
         let kind = ReplyKind::Written { replaced: false };
-        let reply = (request != 0).then_some(Reply { request, kind });
+        let reply = (request != 0).then_some(Reply::new(request, kind));
         Ok(Answer { reply, record: None, hold: Hold::Appended })
     }
 
@@ -360,7 +362,7 @@ impl Replica {
         assert!(has_won || accepted == ballot, "the accepted ballot is the key's version");
         probe!(promise.is_none() && !is_repeated, "accept without a promise");
         self.release(mutation);
-        let reply = Some(Reply { request, kind: ReplyKind::Accepted });
+        let reply = Some(Reply::new(request, ReplyKind::Accepted));
         Ok(Answer { reply, record: None, hold: Hold::Appended })
     }
 
@@ -412,7 +414,7 @@ impl Replica {
         } else {
             ReplyKind::Promised { is_sure }
         };
-        Ok(Answer { reply: Some(Reply { request, kind }), record, hold: Hold::Promise })
+        Ok(Answer { reply: Some(Reply::new(request, kind)), record, hold: Hold::Promise })
     }
 
     /// The version that a plain write of the key must exceed.
@@ -512,6 +514,6 @@ fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
 
 impl Answer {
     const fn plain(request: RequestId, kind: ReplyKind) -> Self {
-        Self { reply: Some(Reply { request, kind }), record: None, hold: Hold::Nothing }
+        Self { reply: Some(Reply::new(request, kind)), record: None, hold: Hold::Nothing }
     }
 }

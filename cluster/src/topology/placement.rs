@@ -21,6 +21,7 @@ pub struct Placement {
     sets: Vec<ReplicaSet>,
     /// The number of each slot's run: a write asks for its replicas many times.
     runs: Vec<u16>,
+    is_moving: bool,
 }
 
 impl Placement {
@@ -47,7 +48,14 @@ impl Placement {
         }
         assert_eq!(ends.last(), Some(&Token::MAX));
         let token_key = TokenKey::new(topology.token_secret);
-        Self { epoch: topology.epoch(), token_key, ends, sets, runs }
+        let is_moving = sets.iter().any(ReplicaSet::is_moving);
+        Self { epoch: topology.epoch(), token_key, ends, sets, runs, is_moving }
+    }
+
+    /// True while any slot moves.
+    #[must_use]
+    pub const fn is_moving(&self) -> bool {
+        self.is_moving
     }
 
     /// The key from which tokens are computed.

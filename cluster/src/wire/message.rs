@@ -110,15 +110,18 @@ pub enum AskKind {
     PrepareBrief,
     /// As [`AskKind::Accept`], with a [delta](crate::hash::delta) in place of the value.
     AcceptDelta,
+    /// As [`AskKind::Read`], from the first replica of the key, which asks for a [`Lease`].
+    ReadForLease,
 }
 
 impl AskKind {
-    /// The request for which a brief one stands; any other one itself.
+    /// The request of which this one is a variant; any other one itself.
     #[must_use]
     pub const fn in_full(self) -> Self {
         match self {
             Self::PrepareBrief => Self::Prepare,
             Self::AcceptDelta => Self::Accept,
+            Self::ReadForLease => Self::Read,
             other => other,
         }
     }
@@ -132,6 +135,26 @@ pub struct Reply {
     pub request: RequestId,
     /// The result of the request.
     pub kind: ReplyKind,
+    /// The lease that the replica has granted for the key's slot. It travels beside the reply, whose bytes are older.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub lease: Option<Lease>,
+}
+
+impl Reply {
+    /// A reply without a lease.
+    #[must_use]
+    pub const fn new(request: RequestId, kind: ReplyKind) -> Self {
+        Self { request, kind, lease: None }
+    }
+}
+
+/// A node may answer linearizable reads from its own copy: see [`Grants`](crate::replication::Grants).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// That node; number 0 when the replica has been restarted and does not know it.
+    pub holder: NodeId,
+    /// Time until the lease ends, in milliseconds.
+    pub left_ms: u32,
 }
 
 /// The results of requests; the kind of the request determines which of them may come.
@@ -194,6 +217,8 @@ pub enum ReplyKind {
 enum Head {
     Ask(Ask),
     Reply(Reply),
+    /// With the fields of a [`Lease`]. They fill the room behind the tag, so that all heads keep their size.
+    LeasedReply(u16, u32, Reply),
 }
 
 /// A parsed message.
@@ -222,7 +247,11 @@ pub fn push_ask(ask: Ask, mutation: &[u8], body: &mut Vec<u8>) {
 
 /// Appends a reply to a frame's body, as [`push_ask`]; `record` is empty for none.
 pub fn push_reply(reply: Reply, record: &[u8], body: &mut Vec<u8>) {
-    push(Head::Reply(reply), record, body);
+    let head = match reply.lease {
+        None => Head::Reply(reply),
+        Some(Lease { holder, left_ms }) => Head::LeasedReply(holder.0, left_ms, reply),
+    };
+    push(head, record, body);
 }
 
 fn push(head: Head, mutation: &[u8], body: &mut Vec<u8>) {
@@ -281,14 +310,15 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
         Some(mutation::access(archive).map_err(|_| DecodeError)?)
     };
     *rest = after;
-    match (head, mutation) {
-        (Head::Ask(ask), Some(mutation)) => Ok(Message::Ask(ask, mutation)),
-        (Head::Ask(_), None) => Err(DecodeError),
-        (Head::Reply(reply), record) if tells_what_can_be(reply.kind, record.as_ref()) => {
-            Ok(Message::Reply(reply, record))
+    let reply = match head {
+        Head::Ask(ask) => return mutation.map(|it| Message::Ask(ask, it)).ok_or(DecodeError),
+        Head::Reply(reply) => reply,
+        Head::LeasedReply(holder, left_ms, reply) => {
+            Reply { lease: Some(Lease { holder: NodeId(holder), left_ms }), ..reply }
         }
-        (Head::Reply(_), _) => Err(DecodeError),
-    }
+    };
+    let is_possible = tells_what_can_be(reply.kind, mutation.as_ref());
+    if is_possible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
 }
 
 /// True when a replica can send this reply: the absence of a record is always sure, and a record
@@ -337,6 +367,7 @@ mod tests {
             AskKind::Compare,
             AskKind::PrepareBrief,
             AskKind::AcceptDelta,
+            AskKind::ReadForLease,
         ];
         let asks = kinds.map(|kind| Head::Ask(Ask { request, epoch, kind }));
         let kinds = [
@@ -352,8 +383,9 @@ mod tests {
             ReplyKind::PromisedBrief { is_sure: true },
             ReplyKind::BaseMissing,
         ];
-        let replies = kinds.map(|kind| Head::Reply(Reply { request, kind }));
-        asks.into_iter().chain(replies).collect()
+        let replies = kinds.map(|kind| Head::Reply(Reply::new(request, kind)));
+        let leased = Head::LeasedReply(3, 500, Reply::new(request, ReplyKind::Accepted));
+        asks.into_iter().chain(replies).chain([leased]).collect()
     }
 
     #[test]
@@ -375,6 +407,11 @@ mod tests {
                     push_reply(reply, &archive, &mut body);
                     expected.push(Message::Reply(reply, record));
                 }
+                Head::LeasedReply(holder, left_ms, reply) => {
+                    let lease = Some(Lease { holder: NodeId(holder), left_ms });
+                    push_reply(Reply { lease, ..reply }, &[], &mut body);
+                    expected.push(Message::Reply(Reply { lease, ..reply }, None));
+                }
             }
         }
         let body = aligned(&body);
@@ -395,7 +432,7 @@ mod tests {
         let kinds = |is_sure| [ReplyKind::Found { is_sure }, ReplyKind::Promised { is_sure }];
         let read_one = |kind, record: &[u8]| {
             let mut body = Vec::new();
-            push_reply(Reply { request: 1, kind }, record, &mut body);
+            push_reply(Reply::new(1, kind), record, &mut body);
             read(&aligned(&body)).next().expect("there is one").is_ok()
         };
         let written = Version { timestamp: Timestamp(1), node: NodeId(1) };

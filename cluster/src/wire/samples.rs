@@ -10,7 +10,7 @@ use super::call::{Call, CallAnswer, ClientFamily, Report};
 use super::command::{Command, CommandReply, End};
 use super::comparison::{AnswerWriter, ComparisonAnswer, Own, Question};
 use super::frame::{FrameWriter, Kind};
-use super::message::{Ask, AskKind, Reason, Reply, ReplyKind, push_ask, push_reply};
+use super::message::{Ask, AskKind, Lease, Reason, Reply, ReplyKind, push_ask, push_reply};
 use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, PART_COUNT, Stretch};
@@ -106,14 +106,15 @@ fn asks() -> Vec<Vec<u8>> {
         AskKind::Compare,
         AskKind::PrepareBrief,
         AskKind::AcceptDelta,
+        AskKind::ReadForLease,
     ];
     kinds.into_iter().map(push).collect()
 }
 
 fn replies() -> Vec<Vec<u8>> {
-    let push = |kind| {
+    let push = |reply| {
         let mut body = Vec::new();
-        push_reply(Reply { request: 6, kind }, &[], &mut body);
+        push_reply(reply, &[], &mut body);
         body
     };
     let stamp = || VERSION_7.into();
@@ -130,7 +131,9 @@ fn replies() -> Vec<Vec<u8>> {
         ReplyKind::PromisedBrief { is_sure: true },
         ReplyKind::BaseMissing,
     ];
-    kinds.into_iter().map(push).collect()
+    let lease = Some(Lease { holder: NodeId(3), left_ms: 500 });
+    let leased = Reply { lease, ..Reply::new(6, ReplyKind::Accepted) };
+    kinds.into_iter().map(|kind| Reply::new(6, kind)).chain([leased]).map(push).collect()
 }
 
 fn comparisons() -> Vec<Vec<u8>> {

@@ -324,7 +324,7 @@ impl Links {
         let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
         for message in message::read(body) {
             if let Message::Ask(Ask { request: request @ 1.., .. }, _) = message? {
-                self.reply(id, Reply { request, kind }, &[]);
+                self.reply(id, Reply::new(request, kind), &[]);
             }
         }
         Ok(())

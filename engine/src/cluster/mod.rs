@@ -102,6 +102,7 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
         request_timeout: options.request_timeout,
         quorums: options.quorums(),
         drift_max: options.clock_drift_max,
+        has_read_leases: options.has_read_leases,
         op_count_max: OP_COUNT_MAX,
         op_bytes_max: OP_BYTES_MAX,
     }

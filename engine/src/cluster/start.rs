@@ -437,6 +437,10 @@ fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> 
 /// Checks options that depend on each other.
 fn check(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
+    if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
+        let problem = "a write may wait for a lease as long as `max_clock_drift`: `request_timeout` has to be longer";
+        return Err(wrong("read_leases", problem));
+    }
     if config.announce.is_some()
         && config.listen.iter().all(|it| it.tcp().is_none())
         && config.tls.address.is_none()

@@ -513,6 +513,7 @@ impl Status {
             ("changes_total", "counter", "Agreed changes.", stats.changes),
             ("handed_over_total", "counter", "Changes proposed elsewhere.", figures.handed_over),
             ("retries_total", "counter", "Further tries of changes.", stats.retries),
+            ("lease_reads_total", "counter", "Reads under a lease.", stats.lease_reads),
             ("long_reads_total", "counter", "Reads that took two rounds.", stats.long_reads),
             ("link_bytes_in_total", "counter", "Bytes from peers.", figures.bytes_in),
             ("link_bytes_out_total", "counter", "Bytes to peers.", figures.bytes_out),

@@ -64,6 +64,8 @@ pub struct ClusterConfig {
     pub request_timeout: Duration,
     /// Longest time that the clock of another node may be ahead of this node's.
     pub clock_drift_max: Duration,
+    /// Whether the first replica of a key may answer linearizable reads from its own copy, under a lease.
+    pub has_read_leases: bool,
     /// Size in bytes, for each core, of the log of latest writes that brings a peer up to date
     /// which was away.
     pub sync_log_bytes: usize,
@@ -133,6 +135,7 @@ impl ClusterConfig {
             virtual_nodes: 0,
             request_timeout: Duration::ZERO,
             clock_drift_max: Duration::ZERO,
+            has_read_leases: false,
             sync_log_bytes: 0,
             probe_interval: Duration::ZERO,
             probe_timeout: Duration::ZERO,
@@ -177,6 +180,7 @@ impl ClusterConfig {
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
             "request_timeout" => self.request_timeout = some_time(text)?,
             "max_clock_drift" => self.clock_drift_max = some_time(text)?,
+            "read_leases" => self.has_read_leases = flag(text)?,
             "sync_log" => self.sync_log_bytes = size(text, 64 << 10, 16 << 30)?,
             "probe_interval" => self.probe_interval = some_time(text)?,
             "probe_timeout" => self.probe_timeout = some_time(text)?,
@@ -252,6 +256,7 @@ impl ClusterConfig {
             "virtual_nodes" => self.virtual_nodes.to_string(),
             "request_timeout" => time(self.request_timeout),
             "max_clock_drift" => time(self.clock_drift_max),
+            "read_leases" => self.has_read_leases.to_string(),
             "sync_log" => bytes(self.sync_log_bytes as u64),
             "move_rate" => self.move_rate.map_or_else(|| "off".to_owned(), bytes),
             "trace_sample" if self.trace_sample == 0 => "off".to_owned(),

@@ -311,6 +311,12 @@ pub const OPTIONS: &[OptionInfo] = &[
     option("request_timeout", "TIME", "1s", "how long an operation may wait for replicas"),
     option("max_clock_drift", "TIME", "500ms", "how far ahead another node's clock may be"),
     option(
+        "read_leases",
+        "true|false",
+        "false",
+        "a key's first replica answers repeated linearizable reads alone; writes wait for it, up to max_clock_drift",
+    ),
+    option(
         "sync_log",
         "SIZE",
         "16MiB",

@@ -94,6 +94,7 @@ pub(super) fn build_core(
         tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
         turns,
         now,
+        mail_at: now,
         #[cfg(feature = "node")]
         batch: ParsedRequests::new(),
     };

@@ -142,6 +142,8 @@ pub(crate) struct CoreState {
     pub(crate) tasks: Rc<Tasks>,
     pub(crate) turns: Rc<Turns>,
     pub(crate) now: Instant,
+    /// With read leases, when the latest mail was read: it may be younger than the turn, and than the end of a lease.
+    pub(crate) mail_at: Instant,
     /// Buffer for the requests that are parsed together.
     #[cfg(feature = "node")]
     pub(crate) batch: ParsedRequests,

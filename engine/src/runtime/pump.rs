@@ -396,6 +396,9 @@ impl Pump<'_> {
 
     fn take_message(&mut self, message: Message) {
         let Runtime { state, server } = &mut *self.runtime;
+        if state.settings.cluster.has_read_leases {
+            state.mail_at = Instant::now();
+        }
         match message {
             Message::Job(job) => {
                 self.has_called = true;

@@ -15,7 +15,8 @@ use crate::cluster::replicas::Undelivered;
 impl CoreState {
     /// The time of the present turn, as stores count it.
     pub(crate) fn instant(&self) -> Instant {
-        let since_start = self.now.saturating_duration_since(self.node.started_at);
+        let since_start =
+            self.now.max(self.mail_at).saturating_duration_since(self.node.started_at);
         Instant::ZERO + since_start
     }
 

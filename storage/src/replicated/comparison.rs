@@ -46,7 +46,7 @@ pub(super) fn answer(
     mutation: &Mutation<'_>,
 ) -> Result<Answer, Lack> {
     let said = |kind, record| {
-        let reply = Some(Reply { request: ask.request, kind });
+        let reply = Some(Reply::new(ask.request, kind));
         Ok(Answer { reply, record, hold: Hold::Nothing })
     };
     let is_whole = match comparable(context, ask, token) {

@@ -46,6 +46,8 @@ use crate::changes::ChangeLog;
 pub struct Answer<S> {
     /// The way back to the coordinator, as given to [`Replicated::ask`].
     pub source: S,
+    /// The token that the request was about.
+    pub token: Token,
     /// The reply, with the number of its request.
     pub reply: Reply,
     /// The archived record in the answer.
@@ -148,7 +150,7 @@ impl<S> Replicated<S> {
             return queue.messages.push_back(message);
         }
         match self.answer(clock, context, token, ask, mutation) {
-            Ok((answer, until)) => self.hand_on(source, answer, until),
+            Ok((answer, until)) => self.hand_on(source, token, answer, until),
             Err(lack) => {
                 let message = Message::new(source, ask, mutation);
                 self.waiting_count += 1;
@@ -179,13 +181,13 @@ impl<S> Replicated<S> {
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
             let message = self.next(&mut queue).expect("a message is waiting");
-            self.refuse(message);
+            self.refuse(token, message);
             self.release_kept(&mut queue);
         }
         while let Some(message) = self.next(&mut queue) {
             let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
             match self.answer(clock, context, token, message.ask, &mutation) {
-                Ok((answer, until)) => self.hand_on(message.source, answer, until),
+                Ok((answer, until)) => self.hand_on(message.source, token, answer, until),
                 Err(lack) => {
                     self.waiting_count += 1;
                     self.waiting_bytes += message.memory_bytes();
@@ -406,7 +408,13 @@ impl<S> Replicated<S> {
         (position > self.store.durable()).then_some(position)
     }
 
-    fn hand_on(&mut self, source: S, answer: replication::Answer, until: Option<LogPosition>) {
+    fn hand_on(
+        &mut self,
+        source: S,
+        token: Token,
+        answer: replication::Answer,
+        until: Option<LogPosition>,
+    ) {
         assert!(
             until.is_none_or(|until| until <= self.store.appended()),
             "a held position was appended"
@@ -416,7 +424,7 @@ impl<S> Replicated<S> {
             self.store.request_commit();
         }
         let replication::Answer { reply: Some(reply), record, .. } = answer else { return };
-        let answer = Answer { source, reply, record };
+        let answer = Answer { source, token, reply, record };
         match until {
             None => self.answers.push_back(answer),
             Some(position) => {
@@ -427,14 +435,14 @@ impl<S> Replicated<S> {
     }
 
     /// Refuses a message whose record cannot be read.
-    fn refuse(&mut self, message: Message<S>) {
+    fn refuse(&mut self, token: Token, message: Message<S>) {
         let Ask { request, epoch, .. } = message.ask;
         if request == 0 {
             return;
         }
         let kind = ReplyKind::Refused { epoch, reason: Reason::Failed };
-        let reply = Reply { request, kind };
-        self.answers.push_back(Answer { source: message.source, reply, record: None });
+        let reply = Reply::new(request, kind);
+        self.answers.push_back(Answer { source: message.source, token, reply, record: None });
     }
 
     fn wait(&mut self, token: Token, lack: Lack) {

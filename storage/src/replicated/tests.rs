@@ -111,7 +111,7 @@ impl World {
     }
 
     fn take_answers(&mut self) {
-        while let Some(Answer { source, reply, record }) = self.shard.poll_answer() {
+        while let Some(Answer { source, reply, record, .. }) = self.shard.poll_answer() {
             assert_ne!(reply.request, 0, "who wants no answer gets none");
             self.answers.push((source, reply.kind, record));
         }

@@ -340,6 +340,26 @@ impl World {
 
     pub(super) fn read_ending(&mut self, key: usize) {
         let node = self.clients.rng.usize(..self.options.node_count);
+        self.read_beside(node, key);
+    }
+
+    /// Reads a key at each node that takes itself for its first replica, just after a client has changed or seen it. A
+    /// client of that node would be stuck in its first request when the node is cut off, and never see an old value.
+    pub(super) fn read_at_holders(&mut self, key: usize) {
+        let token = token_of_key(key);
+        for node in 0..self.nodes.len() {
+            let it = &self.nodes[node];
+            let placement = it.process.as_ref().and_then(|process| process.placement());
+            if placement
+                .is_some_and(|placement| placement.replicas(token).first() == it.own.as_ref())
+            {
+                self.read_beside(node, key);
+            }
+        }
+    }
+
+    /// Reads a key at `linearizable`, beside the clients.
+    fn read_beside(&mut self, node: usize, key: usize) {
         let is_there = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
         if self.clients.is_on && is_there && !self.clients.is_enough(&self.ledger) {
             let read = self.inspection(node, key, Kind::Read, Level::Linearizable);
@@ -377,6 +397,9 @@ impl World {
         };
         if client >= self.clients.list.len() {
             return;
+        }
+        if self.options.has_read_leases && matches!(ending, "found" | "acknowledged") {
+            self.after(Duration::from_micros(1), Event::ReadAtHolders(key));
         }
         if let Some(seen) = seen {
             self.clients.list[client].seen.insert(key, seen);

@@ -58,6 +58,8 @@ pub(super) enum Event {
     WriteLate(usize),
     /// Somebody reads a key, through any node, at about the time at which it expires.
     ReadEnding(usize),
+    /// A key is read where it may have a lease.
+    ReadAtHolders(usize),
     /// A backup of all nodes goes on.
     Backup,
     /// A walk over all keys goes on.
@@ -84,6 +86,7 @@ impl Event {
             Self::Lost { initiator, .. } | Self::Connect { initiator, .. } => Some(initiator.0),
             Self::WriteLate(node) => Some(node),
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadEnding(_) => None,
+            Self::ReadAtHolders(_) => None,
             Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Walk => None,
         }
     }

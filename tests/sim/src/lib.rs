@@ -222,6 +222,10 @@ const REQUIRED_PROBES: &[&str] = &[
     "delta applied",
     "delta without its base",
     "newest value was left out",
+    "read under a lease",
+    "a leased key has changed",
+    "a lease was waited out",
+    "the holder of a lease is repaired",
 ];
 
 /// Checks that a batch of `seed_count` seeds has covered enough events to be useful.

@@ -231,6 +231,7 @@ fn config_of(options: &Options) -> Config {
         request_timeout: options.request_timeout,
         quorums: Quorums { write: None, read: None },
         drift_max: options.drift_max,
+        has_read_leases: options.has_read_leases,
         op_count_max: OP_COUNT_MAX,
         op_bytes_max: 16 << 20,
     }

@@ -136,6 +136,8 @@ pub struct Options {
     pub has_moves: bool,
     /// True when the nodes are in three zones.
     pub has_zones: bool,
+    /// True when the nodes use read leases.
+    pub has_read_leases: bool,
     /// Number of clients.
     pub client_count: usize,
     /// Number of keys.
@@ -156,6 +158,8 @@ pub struct Options {
     pub clock_spread: Duration,
     /// Largest error of a clock's rate, in parts per million.
     pub drift_ppm: u32,
+    /// Most that a monotonic clock runs too fast, in parts per million.
+    pub monotonic_ppm: u64,
     /// Time limit of an operation.
     pub request_timeout: Duration,
     /// Interval at which all copies are compared.
@@ -217,9 +221,10 @@ impl Options {
             tries_majority: stream(seed, "majority").u8(..3) == 0,
             has_afterlife: false,
             is_aimed: false,
-            is_upgraded: false,
+            is_upgraded: stream(seed, "upgrades").u8(..4) == 0,
             has_moves: false,
             has_zones: false,
+            has_read_leases: false,
             client_count: rng.usize(1..=8),
             key_count,
             change_percent: 50,
@@ -230,6 +235,7 @@ impl Options {
             drift_max,
             clock_spread: if is_clock_bad { drift_max / 3 } else { Duration::ZERO },
             drift_ppm: if is_clock_bad && rng.bool() { 1_000 } else { 0 },
+            monotonic_ppm: 0,
             request_timeout: Duration::from_millis(rng.u64(500..3_000)),
             repair_interval: Duration::ZERO,
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
@@ -246,7 +252,6 @@ impl Options {
         options.keep_slow_percent = [0, 0, 20][rng.usize(..3)];
         let interval = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
         options.repair_interval = Duration::from_secs(interval);
-        options.is_upgraded = stream(seed, "upgrades").u8(..4) == 0;
         options.aim();
         options.draw_more();
         options
@@ -259,8 +264,18 @@ impl Options {
         self.draw_roll_backs();
         self.draw_afterlife();
         self.draw_moves();
+        self.draw_leases();
         // The previous protocol moves slots without regard to zones.
         self.has_zones = !self.is_upgraded && stream(self.seed, "zones").u8(..3) == 0;
+    }
+
+    /// A third of the runs have read leases. Where clocks are wrong, the monotonic ones are, too: by as much as nodes
+    /// bear before they take their wall clocks for wrong.
+    fn draw_leases(&mut self) {
+        self.has_read_leases = stream(self.seed, "leases").u8(..3) == 0;
+        if self.has_read_leases && !self.has_true_clocks() {
+            self.monotonic_ppm = 5_000;
+        }
     }
 
     /// A failed log needs a restart, which may lose the only copy of the last interval.

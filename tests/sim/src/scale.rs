@@ -1,4 +1,4 @@
-//! Measures the cost of large clusters: all nodes of a cluster start at once, then another one
+//! Measures the cost of large clusters: all nodes of a cluster start at once, rest, then another one
 //! joins, then one leaves. There are no faults and no clients, so only messages between nodes count.
 
 use std::time::Duration;
@@ -13,6 +13,9 @@ use super::world::World;
 
 /// Time limit of each step.
 const LIMIT: Duration = Duration::from_secs(600);
+
+/// Time for which a cluster is watched at rest.
+pub const REST: Duration = Duration::from_secs(10);
 
 /// Places of each node on the ring: the default weight.
 const WEIGHT: u16 = 128;
@@ -30,13 +33,13 @@ pub struct Cost {
     pub epoch_count: u64,
 }
 
-/// Measures the cost of starting all nodes of a cluster, of one more that joins, and of one that leaves.
+/// Measures the cost of starting all nodes of a cluster, of [`REST`], of one more that joins, and of one that leaves.
 ///
 /// # Panics
 ///
 /// When a step does not end.
 #[must_use]
-pub fn measure(seed: u64, count: usize) -> [Cost; 3] {
+pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let drawn = Options::draw(seed);
     let options = Options {
         node_count: count + 1,
@@ -47,6 +50,8 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 3] {
         clock_spread: Duration::ZERO,
         drift_ppm: 0,
         has_moves: false,
+        has_read_leases: false,
+        monotonic_ppm: 0,
         keep_fails_percent: 0,
         keep_slow_percent: 0,
         repair_interval: Duration::from_secs(600),
@@ -64,6 +69,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 3] {
             world.after(delay, Event::Start(node));
         }
     });
+    let rests = step(&mut world, count, |world| world.run_for(REST));
     let joins = step(&mut world, count + 1, |world| world.start(count));
     let leaves = step(&mut world, count, |world| {
         let (now, id) = (world.node_now(0), world.nodes[count / 2].id(count / 2));
@@ -71,7 +77,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 3] {
         process.order(now, Change::Leave(id.0, false), false);
         world.turn(0);
     });
-    [starts, joins, leaves]
+    [starts, rests, joins, leaves]
 }
 
 /// The topology of the first nodes, with each slot in its place.

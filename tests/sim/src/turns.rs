@@ -50,7 +50,7 @@ impl World {
         let is_failed = process.has_failed();
         let is_busy = it.disks.iter().any(|disk| disk.under_way_count() > 0);
         let step = is_busy.then(|| self.now + self.options.disk_step);
-        let due = process.due_at();
+        let due = process.due_at().map(|at| it.true_time(at));
         it.due_at = due;
         let is_late = due.is_some_and(|at| at <= self.now);
         it.late_count = if is_late { it.late_count + 1 } else { 0 };

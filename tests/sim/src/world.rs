@@ -72,6 +72,8 @@ pub(super) struct Node {
     pub(super) clock_ms: i64,
     /// Error of its clock's rate, in parts per million.
     pub(super) clock_ppm: i64,
+    /// How much faster than the true time its monotonic clock runs, in parts per million.
+    pub(super) monotonic_ppm: u64,
     pub(super) is_paused: bool,
     pub(super) backlog: Vec<Event>,
     pub(super) wake_at: Option<Instant>,
@@ -179,7 +181,8 @@ impl World {
         let it = &self.nodes[node];
         let millis = i64::try_from(self.now.as_nanos() / 1_000_000).expect("a run is short");
         let wall = WALL_START as i64 + millis + millis * it.clock_ppm / 1_000_000 + it.clock_ms;
-        Now { at: self.now, wall: WallTime::from_millis(wall.unsigned_abs()) }
+        let at = scaled(self.now, MILLION + it.monotonic_ppm, MILLION);
+        Now { at, wall: WallTime::from_millis(wall.unsigned_abs()) }
     }
 
     /// Runs the simulation for `time`.
@@ -240,6 +243,7 @@ impl World {
             Event::Client(client) => self.on_client(client),
             Event::WriteLate(node) => self.write_late(node),
             Event::ReadEnding(key) => self.read_ending(key),
+            Event::ReadAtHolders(key) => self.read_at_holders(key),
             Event::Backup => self.go_on_with_backup(),
             Event::Walk => self.go_on_with_walk(),
             Event::Start(node) => self.start(node),
@@ -609,6 +613,8 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         store,
         clock_ms: clocks.i64(-spread..=spread),
         clock_ppm: clocks.i64(-ppm..=ppm),
+        monotonic_ppm: stream(options.seed ^ node as u64, "monotonic")
+            .u64(..=options.monotonic_ppm),
         is_paused: false,
         backlog: Vec::new(),
         wake_at: None,
@@ -621,4 +627,19 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         is_set_back: false,
         is_rotten: false,
     }
+}
+
+const MILLION: u64 = 1_000_000;
+
+impl Node {
+    /// The first true time at which its monotonic clock shows `at`.
+    pub(super) fn true_time(&self, at: Instant) -> Instant {
+        scaled(at, MILLION, MILLION + self.monotonic_ppm)
+    }
+}
+
+/// Rounds up, so that a node which is woken finds its time has come.
+fn scaled(at: Instant, times: u64, by: u64) -> Instant {
+    let nanos = (u128::from(at.as_nanos()) * u128::from(times)).div_ceil(by.into());
+    Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }

@@ -15,6 +15,7 @@ mod face;
 mod faults;
 mod forming;
 mod hashes;
+mod leases;
 mod messages;
 mod moves;
 mod once;

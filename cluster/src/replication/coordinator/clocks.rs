@@ -92,7 +92,7 @@ impl Coordinator {
         self.clocks.were_heard && self.is_past_quiet(now)
     }
 
-    fn is_past_quiet(&self, now: Now) -> bool {
+    pub(super) fn is_past_quiet(&self, now: Now) -> bool {
         self.clocks.quiet_until.is_none_or(|until| until <= now.at)
     }
 

@@ -23,6 +23,7 @@
 mod changes;
 mod clocks;
 mod feeding;
+mod leases;
 mod ops;
 mod plain;
 mod retries;
@@ -40,6 +41,7 @@ use smallvec::SmallVec;
 use self::changes::{ChangeKind, Computing};
 use self::clocks::Clocks;
 pub use self::feeding::LogSlice;
+use self::leases::Leases;
 use self::ops::{Entry, Ops, Waiting};
 use self::retries::Retries;
 use self::settle::LateReads;
@@ -48,6 +50,7 @@ use super::account::Account;
 use super::catch_up::{CatchUp, Missed};
 use super::op::{Common, Level, OpId, Outcome, Status, Targets, Why, Work};
 use super::quorum::{Quorum, Quorums, Rule};
+use super::read::Leasing;
 use super::round::Round;
 use super::unconfirmed::Unconfirmed;
 use super::{Archive, View};
@@ -71,6 +74,9 @@ pub struct Config {
     pub quorums: Quorums,
     /// Largest accepted difference between clocks.
     pub drift_max: Duration,
+    /// Whether this node asks for read leases and grants them: see [`Grants`](super::Grants). It respects those of
+    /// other nodes in any case.
+    pub has_read_leases: bool,
     /// Most operations under way.
     pub op_count_max: usize,
     /// Most bytes of keys and values in them; a larger operation runs when it is alone.
@@ -88,7 +94,7 @@ pub enum CoordinatorOutput {
         ask: Ask,
         /// The archived mutation of the request.
         mutation: Archive,
-        /// A shorter request with the same effect, which other nodes than this one may get in its place.
+        /// A variant of the request, which other nodes than this one get in its place.
         brief: Option<(AskKind, Archive)>,
     },
     /// A read has ended with this record.
@@ -147,6 +153,8 @@ pub struct Stats {
     pub retries: u64,
     /// Linearizable reads that took more than one round trip.
     pub long_reads: u64,
+    /// Linearizable reads of the own copy alone, under a lease.
+    pub lease_reads: u64,
     /// Successful rounds of agreed changes.
     pub rounds: u64,
     /// Changes made in those rounds.
@@ -164,6 +172,7 @@ impl Stats {
         self.repairs += other.repairs;
         self.retries += other.retries;
         self.long_reads += other.long_reads;
+        self.lease_reads += other.lease_reads;
         self.rounds += other.rounds;
         self.changes += other.changes;
         self.caught_up += other.caught_up;
@@ -193,6 +202,7 @@ pub struct Coordinator {
     catch_up: CatchUp,
     skew: Skew,
     clocks: Clocks,
+    leases: Leases,
     next_sequence: u64,
     stats: Stats,
     outputs: VecDeque<CoordinatorOutput>,
@@ -219,6 +229,7 @@ impl Coordinator {
             catch_up: CatchUp::default(),
             skew: Skew::default(),
             clocks: Clocks::default(),
+            leases: Leases::default(),
             next_sequence: 1,
             stats: Stats::default(),
             outputs: VecDeque::new(),
@@ -309,7 +320,7 @@ impl Coordinator {
         let retry = self.retries.due_at();
         let resume = self.catch_up.resume_at(|peer| self.is_reachable(peer));
         let clocks = [self.clocks_due_at(), self.quiet_ends_at()];
-        [first, late, retry, resume].into_iter().chain(clocks).flatten().min()
+        [first, late, retry, resume, self.leases.due_at()].into_iter().chain(clocks).flatten().min()
     }
 
     /// Starts a client's operation on one key.
@@ -403,6 +414,8 @@ impl Coordinator {
     /// Sends an operation or a round to those of its replicas that were not asked yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
+        let asks_for_lease =
+            matches!(&entry, Some(Entry::Read(it)) if matches!(it.leasing, Leasing::Asks { .. }));
         let (targets, attempt, kind) = match entry {
             Some(Entry::Write(write)) => (&mut write.targets, write.attempt, AskKind::Write),
             Some(Entry::Read(read)) => (&mut read.targets, read.attempt, AskKind::Read),
@@ -411,7 +424,8 @@ impl Coordinator {
         };
         let mut targets = std::mem::take(targets);
         let ask = Ask { request: request_of(id, attempt), epoch: targets.since(), kind };
-        self.send_to(&mut targets, ask, mutation, None);
+        let for_others = asks_for_lease.then(|| (AskKind::ReadForLease, Rc::clone(&mutation)));
+        self.send_to(&mut targets, ask, mutation, for_others);
         let again = targets.wants_again();
         match self.ops.get(id) {
             Some(Entry::Write(write)) => write.targets = targets,
@@ -456,9 +470,25 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         self.assert_drained();
-        let (id, attempt) = op_of(reply.request);
-        self.skew.note_answer(now.at, from, id);
+        self.skew.note_answer(now.at, from, op_of(reply.request).0);
         self.go_on_if_heard(now);
+        if reply.lease.is_some() || self.leases.has_parked() {
+            self.on_answer_with_leases(now, from, reply, mutation);
+        } else {
+            self.take_answer(now, from, reply, mutation);
+        }
+        self.end_event();
+    }
+
+    /// Passes an answer to its operation.
+    fn take_answer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        let (id, attempt) = op_of(reply.request);
         if let Some(sequence) = self.unconfirmed.take(from, reply.request) {
             self.on_settled_answer(now, from, reply, sequence);
         } else if self.rounds.contains_key(&id) {
@@ -482,7 +512,6 @@ impl Coordinator {
                 None => self.on_late_answer(id, from, reply, mutation),
             }
         }
-        self.end_event();
     }
 
     /// Notes the wall time that another node has put into a frame. Call this before the answers in that frame.
@@ -504,6 +533,8 @@ impl Coordinator {
                 Some(_) => self.expire(now, id),
             }
         }
+        // After the deadlines: an answer is parked no longer than its operation lasts.
+        self.end_leases(now);
         while let Some((peer, sequence)) = self.unconfirmed.pop_late(now.at) {
             self.catch_up.missed(peer, sequence);
         }
@@ -550,6 +581,9 @@ impl Coordinator {
     /// Drops finished operations and checks the invariants after an event.
     fn end_event(&mut self) {
         self.ops.trim();
+        if self.leases.has_parked() && self.ops.count() == 0 {
+            self.leases.clear();
+        }
         self.assert_invariants();
     }
 

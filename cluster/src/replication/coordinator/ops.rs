@@ -87,7 +87,6 @@ impl Ops {
     }
 
     /// As [`Ops::get`], without mutable access.
-    #[cfg(debug_assertions)]
     pub(super) fn look(&self, id: OpId) -> Option<&Entry> {
         self.places[self.index(id)?].as_deref()
     }

@@ -5,12 +5,12 @@ use std::rc::Rc;
 use super::super::expiry;
 use super::super::op::{Common, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
 use super::super::quorum::Quorum;
-use super::super::read::{QuorumRead, ReadProgress};
+use super::super::read::{Leasing, QuorumRead, ReadProgress};
 use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
-use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, request_of, status_of};
+use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, leases, request_of, status_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
@@ -20,19 +20,33 @@ use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
 
 impl Coordinator {
     pub(super) fn start_read(&mut self, now: Now, id: OpId, common: Common) {
+        let Some(mut read) = self.new_read(id, common) else { return };
+        if self.config.has_read_leases && read.common.level == Level::Linearizable {
+            self.use_lease(now, &mut read);
+        }
+        self.send_read(now, id, read);
+    }
+
+    /// A read that has asked nobody yet; `None` when it has ended, since too few replicas can be reached.
+    #[inline]
+    pub(super) fn new_read(&mut self, id: OpId, common: Common) -> Option<QuorumRead> {
         let (level, rule) = (common.level, self.rule());
         let quorum_of = |set: &ReplicaSet| Quorum::to_read(level, set, rule);
-        let Some((mut targets, quorum)) = self.targets(id, common.token, quorum_of) else { return };
+        let (mut targets, quorum) = self.targets(id, common.token, quorum_of)?;
         let view = self.view.as_ref().expect("the view is set");
         if quorum == Quorum::of(1)
             && let Some(own) = view.own_copy(common.token)
         {
             targets = Targets::only(own, view.placement.set(common.token));
         }
-        let must_agree = common.level == Level::Linearizable;
-        let key = common.key.clone();
-        self.ops.put(id, Entry::Read(QuorumRead::new(common, targets, quorum, must_agree)));
-        self.send(now, id, Rc::new(encode_key(&key, Version::ZERO)));
+        Some(QuorumRead::new(common, targets, quorum, level == Level::Linearizable))
+    }
+
+    #[inline]
+    pub(super) fn send_read(&mut self, now: Now, id: OpId, read: QuorumRead) {
+        let key = Rc::new(encode_key(&read.common.key, Version::ZERO));
+        self.ops.put(id, Entry::Read(read));
+        self.send(now, id, key);
     }
 
     pub(super) fn start_write(&mut self, now: Now, id: OpId, common: Common, draft: Draft) {
@@ -105,8 +119,20 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let Some(Entry::Read(read)) = self.ops.get(id) else { return };
+        if let Leasing::Holds(version) = read.leasing {
+            return self.on_own_copy(now, id, version, reply, mutation);
+        }
         let progress = match reply.kind {
             ReplyKind::Found { is_sure } => {
+                let own = || self.view.as_ref().and_then(|view| view.own);
+                if let Leasing::Asks { term, .. } = &mut read.leasing
+                    && own() != Some(from)
+                {
+                    match reply.lease.filter(|lease| own() == Some(lease.holder)) {
+                        Some(lease) => *term = leases::left(lease).min(*term),
+                        None => read.leasing = Leasing::No,
+                    }
+                }
                 // A later write of this client must have a larger version. A timestamp too far
                 // ahead is ignored: no replica accepts one.
                 let seen = mutation.map_or(Timestamp::ZERO, |mutation| mutation.version.timestamp);
@@ -134,6 +160,9 @@ impl Coordinator {
         match progress {
             ReadProgress::Pending => return,
             ReadProgress::Decided(record) => {
+                if self.config.has_read_leases {
+                    self.keep_lease(id, record.as_ref());
+                }
                 if !self.tell_record(now, id, record) {
                     return;
                 }
@@ -153,7 +182,7 @@ impl Coordinator {
 
     /// Reports the record that a read has found, as judged now. Returns false when the read goes
     /// on: the first linearizable read of an expired record needs a round.
-    fn tell_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
+    pub(super) fn tell_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
         let Some(Entry::Read(read)) = self.ops.get(id) else {
             unreachable!("the operation is a read")
         };

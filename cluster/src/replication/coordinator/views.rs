@@ -9,6 +9,7 @@ use std::rc::Rc;
 use super::super::View;
 use super::super::op::{Common, OpId, Status, Targets};
 use super::super::quorum::Quorum;
+use super::super::read::Leasing;
 use super::super::round::{Phase, Round};
 use super::Coordinator;
 use super::ops::Entry;
@@ -107,7 +108,9 @@ impl Coordinator {
                 let progress = read.evaluate();
                 self.on_reading(now, id, progress);
             }
-            _ => unreachable!("the operation is open"),
+            // A read under a lease was begun anew, and has found too few replicas.
+            None => {}
+            Some(_) => unreachable!("the operation is a read or a write"),
         }
     }
 
@@ -123,6 +126,10 @@ impl Coordinator {
                 write.proposed()
             }
             Some(Entry::Read(read)) => {
+                // Those who are asked again grant no lease, or one for other replicas.
+                if let Leasing::Holds(_) = std::mem::replace(&mut read.leasing, Leasing::No) {
+                    return self.read_majority(now, id);
+                }
                 let set = view.placement.set(read.common.token);
                 read.quorum = Quorum::to_read(read.common.level, set, rule);
                 let own = view.own_copy(read.common.token);
@@ -179,6 +186,7 @@ impl Coordinator {
     }
 
     fn lose(&mut self, now: Now, node: NodeId) {
+        self.leases.lose(node);
         for id in self.ops.ids() {
             match self.ops.get(id) {
                 Some(Entry::Write(write)) if write.targets.status(node) == Some(Status::Asked) => {

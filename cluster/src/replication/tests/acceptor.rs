@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::super::*;
 use super::kit::{CONFIG, Store};
 use super::script::record;
+use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{CONFIG, Cluster, End, Node, is_acknowledged, text, value};
+use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::time::Instant;

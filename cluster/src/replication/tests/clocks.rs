@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{CONFIG, End};
 use super::script::Script;
+use super::*;
 use crate::model::{NodeId, Timestamp};
 use crate::mutation::{self, Draft};
 use crate::time::WallTime;

@@ -1,8 +1,8 @@
 //! Operations under way while their key moves to other replicas.
 
-use super::super::*;
 use super::kit::{End, is_acknowledged, text};
 use super::script::{Script, found, promised, proposed, record};
+use super::*;
 use crate::mutation::Draft;
 use crate::token::Slot;
 use crate::topology::tests::{member, topology};

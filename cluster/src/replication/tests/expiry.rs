@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{Cluster, End, is_acknowledged, text};
+use super::*;
 use crate::model::Version;
 use crate::mutation::{self, Draft, Mutation};
 use crate::time::WallTime;
 
 /// The key's copy on each node: its version, and whether it has a value.
 fn copies(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
-    let of = |node: &super::kit::Node| {
+    let of = |node: &kit::Node| {
         let bytes = node.store.records.get(key)?;
         let record = mutation::access(bytes).unwrap();
         Some((record.version, record.value.is_some()))
@@ -180,7 +180,7 @@ fn expired_values_are_freed_after_clocks_agree() {
     assert_eq!(read(&mut cluster, 1, Level::All), End::Value(None));
     assert_eq!(read(&mut cluster, 3, Level::All), End::Value(None));
     assert_eq!(ended(&cluster, 3), None);
-    let drift_max = super::kit::CONFIG.drift_max;
+    let drift_max = kit::CONFIG.drift_max;
     assert_eq!(ended(&cluster, 1), Some(cluster.wall() - drift_max));
 }
 

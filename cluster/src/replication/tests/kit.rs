@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 
-use super::super::*;
+use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
@@ -20,6 +20,7 @@ pub(super) const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
     quorums: Quorums { write: None, read: None },
     drift_max: Duration::from_millis(500),
+    has_read_leases: false,
     op_count_max: 10_000,
     op_bytes_max: 10_000_000,
 };
@@ -46,12 +47,12 @@ impl Records for Store {
 
     fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, Unready> {
         let record = self.records.get(key).map(|bytes| mutation::access(bytes).unwrap());
-        Ok(version_of(record.as_ref()))
+        Ok(record.map_or(Version::ZERO, |it| it.version))
     }
 
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         let before = self.latest(token, mutation.key)?;
-        if mutation.version <= version_of(before.as_ref()) {
+        if mutation.version <= before.map_or(Version::ZERO, |it| it.version) {
             return Ok(Applied::Superseded);
         }
         let replaced = before.is_some_and(|before| before.value.is_some());

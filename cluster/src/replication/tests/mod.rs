@@ -6,8 +6,18 @@ mod clocks;
 mod epochs;
 mod expiry;
 mod kit;
+mod leases;
 mod reach;
 mod replica;
 mod rounds;
 mod script;
 mod settled;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::*;
+use crate::model::NodeId;
+use crate::token::Token;
+use crate::topology::Topology;
+use crate::topology::placement::Placement;

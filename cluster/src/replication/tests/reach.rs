@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{CONFIG, Cluster, End, is_acknowledged, text};
 use super::script::{Script, found, promised, proposed, record};
+use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Draft;
 use crate::time::Instant;

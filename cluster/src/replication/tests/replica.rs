@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{CONFIG, Store, value};
+use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
@@ -71,7 +71,7 @@ impl One {
     /// The reply to a request about the key, and the data that must be durable before it.
     fn ask(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> (ReplyKind, Hold) {
         let answer = self.answer(kind, mutation);
-        let Reply { request, kind } = answer.reply.expect("somebody has asked");
+        let Reply { request, kind, .. } = answer.reply.expect("somebody has asked");
         assert_eq!(request, REQUEST);
         (kind, answer.hold)
     }
@@ -427,7 +427,7 @@ fn clock_is_shown_to_whoever_asks() {
     one.replica_state = ReplicaState::Empty;
     let ask = Ask { request: REQUEST, epoch: 0, kind: AskKind::Clock };
     let answer = one.handle(ask, &ballot(0)).unwrap();
-    assert_eq!(answer.reply, Some(Reply { request: REQUEST, kind: ReplyKind::Clock }));
+    assert_eq!(answer.reply, Some(Reply::new(REQUEST, ReplyKind::Clock)));
     assert_eq!((answer.record.is_none(), answer.hold), (true, Hold::Nothing));
 }
 

@@ -1,8 +1,8 @@
 //! The outcome that a change has told its client holds, however often its round is tried.
 
-use super::super::*;
 use super::kit::{CONFIG, End, is_acknowledged};
 use super::script::{Script, promised, proposed, record};
+use super::*;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Mutation;
 use crate::wire::message::{AskKind, ReplyKind};
@@ -11,8 +11,8 @@ use crate::wire::message::{AskKind, ReplyKind};
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     let before = script.begin(b"k", Level::Linearizable, Work::Read);
     // The replicas disagree about the first read, so it starts a round, and the two changes wait behind it.
-    script.reply(1, super::script::found(), None);
-    script.reply(2, super::script::found(), Some(&record(b"k", b"x", 5)));
+    script.reply(1, script::found(), None);
+    script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     assert_eq!(script.last().1.kind, AskKind::Prepare);
     let early = script.begin(b"k", Level::Linearizable, Work::Change);
     script.run_for(CONFIG.request_timeout / 2);
@@ -107,8 +107,8 @@ fn results_of_one_round_have_rising_versions() {
     let [before, first] = [(); 2].map(|()| script.begin(b"k", Level::Linearizable, Work::Change));
     // The replicas disagree about the read, so it joins the changes that wait for the next round.
     script.asked.swap(0, 1);
-    script.reply(1, super::script::found(), None);
-    script.reply(2, super::script::found(), Some(&record(b"k", b"x", 5)));
+    script.reply(1, script::found(), None);
+    script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     script.asked.swap(0, 1);
     let second = script.begin(b"k", Level::Linearizable, Work::Change);
     agree(&mut script);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use rkyv::util::AlignedVec;
 
-use super::super::*;
 use super::kit::{CONFIG, End, value};
+use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
@@ -58,9 +58,13 @@ impl Script {
     }
 
     pub(super) fn empty() -> Self {
+        Self::with(CONFIG)
+    }
+
+    pub(super) fn with(config: Config) -> Self {
         let clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
         Self {
-            coordinator: Coordinator::new(CONFIG, clock, 1),
+            coordinator: Coordinator::new(config, clock, 1),
             now: Instant::ZERO,
             asked: Vec::new(),
             ends: BTreeMap::new(),
@@ -172,7 +176,7 @@ impl Script {
     pub(super) fn show_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
         let (now, kind) = (self.now(), ReplyKind::Clock);
         self.coordinator.on_heard(now, node, wall);
-        self.coordinator.on_answer(now, node, Reply { request, kind }, None);
+        self.coordinator.on_answer(now, node, Reply::new(request, kind), None);
         self.drain();
     }
 
@@ -190,7 +194,7 @@ impl Script {
         record: Option<&Mutation<'_>>,
     ) {
         let now = self.now();
-        self.coordinator.on_answer(now, NodeId(from), Reply { request, kind }, record);
+        self.coordinator.on_answer(now, NodeId(from), Reply::new(request, kind), record);
         self.drain();
     }
 

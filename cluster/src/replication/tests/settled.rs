@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::*;
 use super::kit::{CONFIG, End, is_acknowledged, text};
 use super::script::{Script, found, promised, record};
+use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Draft;
 use crate::wire::message::{AskKind, Reason, ReplyKind};
@@ -140,7 +140,7 @@ fn late_stale_answer_triggers_read_repair() {
     script.answer(3, request, found(), Some(&old));
     let (to, ask, mutation) = script.last();
     assert_eq!((&to[..], ask.kind), (&[NodeId(3)][..], AskKind::Repair));
-    assert_eq!(super::script::proposed(mutation), new);
+    assert_eq!(script::proposed(mutation), new);
 }
 
 #[test]

@@ -15,6 +15,7 @@
 //! - `comparing`: finds copies that differ from those of peers, and repairs them
 //! - `leaving`: removes slots that other nodes keep
 //! - `collecting`: removes tombstones
+//! - `replicas`: passes requests to the own replicas, and their answers back
 //! - [`readiness`]: whether requests at `quorum` would be served
 //! - [`traces`]: times of single operations
 //!
@@ -35,6 +36,7 @@ pub(crate) mod forwarding;
 mod leaving;
 mod output;
 pub mod readiness;
+mod replicas;
 pub mod traces;
 mod watermarks;
 
@@ -44,17 +46,17 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::replication::{
-    Archive, Config, Context, Coordinator, CoordinatorOutput, OpId, Quorums, ReplicaState, View,
+    Archive, Config, Context, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState,
+    View,
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
 use gridkv_cluster::{
-    HybridClock, Instant, Mutation, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version,
-    WallTime, mutation,
+    HybridClock, Instant, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version, WallTime,
+    mutation,
 };
 use gridkv_storage::ReadError;
-use gridkv_storage::replicated::Answer;
 use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
 use rkyv::util::AlignedVec;
 use rustc_hash::FxHashMap;
@@ -112,6 +114,7 @@ pub struct ReplicationSetup {
 /// One core's part of a node in a cluster.
 pub struct Replication {
     coordinator: Coordinator,
+    grants: Grants,
     log: SyncLog,
     reader: SyncReader,
     request_timeout: Duration,
@@ -176,6 +179,7 @@ impl Replication {
             request_timeout: config.request_timeout,
             drift_max: config.drift_max,
             quorums: config.quorums,
+            grants: Grants::new(config.has_read_leases.then_some(config.drift_max)),
             coordinator: Coordinator::new(config, clock, seed),
             log,
             reader,
@@ -440,10 +444,16 @@ impl Replication {
                             self.on_mark(from, link, ask, &mutation);
                             continue;
                         }
+                        if !self.admit(now, from, link, ask, token) {
+                            continue;
+                        }
                         self.traces.serve(now.at, link, ask, mutation.key);
                         self.ask_replica(now, shards, Source::Link(link), ask, token, &mutation);
                     }
-                    Message::Reply(Reply { request, kind: ReplyKind::Recalled { mark } }, _) => {
+                    Message::Reply(
+                        Reply { request, kind: ReplyKind::Recalled { mark }, .. },
+                        _,
+                    ) => {
                         self.on_recalled(from, request, mark.into());
                     }
                     Message::Reply(reply, record) if AntiEntropy::is_its(reply.request) => {
@@ -535,6 +545,7 @@ impl Replication {
         // Nodes that are stopping still answer earlier requests.
         let mut answering = view.reachable.clone();
         answering.extend(state.stopping.difference(&self.failing));
+        self.grants.on_view(now.at, &view);
         self.coordinator.on_view(now, view);
         let view = self.coordinator.view().expect("the view is set");
         self.anti_entropy.on_view(now, view);
@@ -609,48 +620,6 @@ impl Replication {
             } else if let Some(to) = place(state, *node, token) {
                 self.outputs.push_back(ReplicationOutput::Ask { to, ask, mutation });
             }
-        }
-    }
-
-    /// Passes a message to one of this core's replicas.
-    fn ask_replica(
-        &mut self,
-        now: Now,
-        shards: &mut Shards,
-        source: Source,
-        ask: Ask,
-        token: Token,
-        mutation: &Mutation<'_>,
-    ) {
-        // A message without a key can be answered by any shard.
-        let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);
-        let token = any.unwrap_or(token);
-        if !shards.owns(token) {
-            // The peer assumes another number of shards, until it gets the new topology.
-            return;
-        }
-        let Some(view) = self.coordinator.view().cloned() else { return };
-        let is_whole = |token| self.anti_entropy.is_whole(token);
-        let replica_state = self.replica_state();
-        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
-        let shard = shards.of(token);
-        let before = shard.waiting_bytes();
-        shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
-        self.waiting.replace(before, shard.waiting_bytes());
-        while let Some(answer) = shard.poll_answer() {
-            self.deliver(now, answer);
-        }
-    }
-
-    /// Passes a replica's answer to its coordinator.
-    fn deliver(&mut self, now: Now, answer: Answer<Source>) {
-        let Answer { source, reply, record } = answer;
-        match source {
-            Source::Link(link) => {
-                self.traces.end(now.at, Traced::Served(reply.request, link), "answered");
-                self.outputs.push_back(ReplicationOutput::Answer { link, reply, record });
-            }
-            Source::Own => self.own_replies.push_back((reply, record)),
         }
     }
 

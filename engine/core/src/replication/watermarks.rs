@@ -284,7 +284,7 @@ impl Replication {
             return;
         }
         let kind = ReplyKind::Recalled { mark: known.into() };
-        let reply = Reply { request: ask.request, kind };
+        let reply = Reply::new(ask.request, kind);
         self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
     }
 

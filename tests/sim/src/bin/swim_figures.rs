@@ -108,9 +108,12 @@ fn print_false_positives(nodes: usize, minutes: u32, seed: u64) {
 }
 
 fn print_scale(counts: impl Iterator<Item = usize>) {
+    // The peak of memory only grows.
+    let mut counts: Vec<usize> = counts.collect();
+    counts.sort_unstable();
     tell("nodes  step         seconds  epochs  messages a node  KiB a node");
     for count in counts {
-        let steps = ["all start", "one joins", "one leaves"];
+        let steps = ["all start", "at rest", "one joins", "one leaves"];
         for (step, cost) in steps.iter().zip(measure(1, count)) {
             tell(&format!(
                 "{count:5}  {step:11}  {:>7}  {:>6}  {:>15}  {:>10}",
@@ -120,7 +123,18 @@ fn print_scale(counts: impl Iterator<Item = usize>) {
                 cost.byte_count >> 10,
             ));
         }
+        let kib = peak_kib() / count;
+        tell(&format!(
+            "{count:5}  {kib} KiB of memory a node at most, with its disk and its network"
+        ));
     }
+}
+
+/// The most resident memory that this process has had.
+fn peak_kib() -> usize {
+    let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    peak.and_then(|it| it.trim().parse().ok()).expect("the kernel tells it")
 }
 
 fn quantile(sorted: &[Duration], percent: usize) -> Duration {

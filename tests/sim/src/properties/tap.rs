@@ -66,7 +66,11 @@ impl World {
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
         let asked = Asked { ask, key, version, at: self.now, replica, run, store, installed };
-        self.watch.tap.asked.insert((from, to, ask.request), asked);
+        let before = self.watch.tap.asked.insert((from, to, ask.request), asked);
+        if ask.kind == AskKind::Repair && before.is_some_and(|it| it.ask.kind != AskKind::Repair) {
+            // For the holder of a lease, under the number of the write that it has refused: nobody counts on this copy.
+            self.watch.tap.asked.remove(&(from, to, ask.request));
+        }
         if ask.kind == AskKind::Write {
             let newest = self.watch.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);

@@ -1,0 +1,230 @@
+//! Read leases: the first replica of a key answers linearizable reads from its own copy.
+//!
+//! ```text
+//!   holder    read sent at S ---.             .--> a majority has version V: until S + 0.8 T, a read that
+//!                                \           /     finds V in the own copy needs no message
+//!   replica                       arrives at R     until R + T, its answers about the slot name the holder
+//!
+//!   any coordinator    counts such an answer once the holder has answered, too, or the lease has ended
+//! ```
+//!
+//! T is the allowed drift of clocks. Leases: Gray and Cheriton, 1989. That writers wait for the holder's copy, and need
+//! not ask it to give the lease up: Moraru et al., "Paxos Quorum Leases", 2014.
+//!
+//! # Why a read under a lease is linearizable
+//!
+//! V was chosen, since a majority has agreed on it. Take any operation that has ended with a version W before the read
+//! began. Its majority has a replica in common with the one that has granted the lease.
+//!
+//! - That replica has answered the operation first. Then it had W or more when it answered the holder, so W <= V.
+//! - It has answered the holder first, so its answer to the operation names the lease. The lease had not ended, so the
+//!   coordinator has waited until the holder had W or more. The holder still has V, so W <= V.
+//!
+//! A lease is never renewed: it takes another read of a majority. So nothing has to be revoked, and a dead holder
+//! delays nobody for longer than T. One that only a coordinator cannot reach gets new leases, and delays each round trip
+//! of that coordinator by up to T.
+//!
+//! # Clocks
+//!
+//! Only durations travel, so wall clocks may be wrong by any amount. A monotonic clock may run up to a quarter faster
+//! than the holder's. That of a suspended machine stands still, so a holder also gives up when its wall clock has passed
+//! the end. The time of an event must be read after the event has arrived.
+//!
+//! # Restarts and moves
+//!
+//! A replica that is started may have forgotten leases: for T, all its answers name a holder that never answers. No
+//! lease is granted while slots move, and a newcomer is not filled from a replica before its leases have ended: so no
+//! majority comes about that has no replica in common with the one that has granted a lease.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+use super::view::View;
+use crate::model::{NodeId, Version};
+use crate::probe;
+use crate::time::{Instant, Now, WallTime};
+use crate::token::{Slot, Token};
+use crate::wire::VERSION_LEASES;
+use crate::wire::message::{AskKind, Lease, Reason, ReplyKind};
+
+/// Most bytes of the leases that one core holds. Beyond that, reads ask for none.
+const HELD_BYTES_MAX: usize = 16 << 20;
+
+/// Bytes of a held lease besides its key, with the room that its map and its queue leave empty.
+const HELD_BYTES: usize = 192;
+
+/// The holder of the leases that an earlier process may have granted.
+const UNKNOWN: NodeId = NodeId(0);
+
+/// True when `node` may get a lease for the token.
+pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
+    view.topology.version >= VERSION_LEASES
+        && !view.placement.is_moving()
+        && view.placement.replicas(token).first() == Some(&node)
+}
+
+/// The leases that the replicas of one core have granted, by slot.
+///
+/// The first replica of a key asks for one with a linearizable read. For the rest of the lease it answers such reads of
+/// that key by itself while its copy stays the same, and every operation on the slot waits for its answer.
+#[derive(Debug)]
+pub struct Grants {
+    /// Length of a lease; `None` when none are granted.
+    term: Option<Duration>,
+    by_slot: FxHashMap<Slot, (NodeId, Instant)>,
+    /// End of the leases of an earlier process; `None` until this node is a member.
+    unknown_until: Option<Instant>,
+    /// End of all leases.
+    last_end: Instant,
+}
+
+impl Grants {
+    /// Grants leases of this length, or none.
+    #[must_use]
+    pub fn new(term: Option<Duration>) -> Self {
+        Self { term, by_slot: FxHashMap::default(), unknown_until: None, last_end: Instant::ZERO }
+    }
+
+    /// Takes a view of the cluster, before any request is answered by it.
+    pub fn on_view(&mut self, now: Instant, view: &View) {
+        let Some(term) = self.term.filter(|_| view.own.is_some()) else { return };
+        // A member that has lost its directory does not even know that it was restarted.
+        let may_have_granted = view.topology.version >= VERSION_LEASES;
+        let until = if may_have_granted { now + term } else { Instant::ZERO };
+        self.last_end = self.last_end.max(*self.unknown_until.get_or_insert(until));
+    }
+
+    /// Takes a request of another node before the replica gets it, and grants the lease that it asks for.
+    ///
+    /// # Errors
+    ///
+    /// The reason with which the request has to be refused.
+    #[inline]
+    pub fn admit(
+        &mut self,
+        now: Instant,
+        view: &View,
+        from: NodeId,
+        kind: AskKind,
+        token: Token,
+    ) -> Result<(), Reason> {
+        let Some(term) = self.term else { return Ok(()) };
+        match kind {
+            AskKind::ReadForLease => {
+                let is_taken = self.running(now, token).is_some_and(|(holder, _)| holder != from);
+                if is_taken || !may_hold(view, from, token) {
+                    // A plain answer could name an earlier lease of the asker, and be taken for a new one.
+                    return Err(Reason::Frozen);
+                }
+                self.last_end = now + term;
+                self.by_slot.insert(token.slot(), (from, self.last_end));
+                Ok(())
+            }
+            AskKind::Compare if now < self.last_end && view.placement.is_moving() => {
+                probe!(true, "a move waits for leases");
+                Err(Reason::Frozen)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The lease that an answer has to name when it leaves.
+    #[must_use]
+    #[inline]
+    pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
+        let (holder, until) = self.running(now, token)?;
+        let counts = matches!(
+            kind,
+            ReplyKind::Written { .. }
+                | ReplyKind::Found { .. }
+                | ReplyKind::Promised { .. }
+                | ReplyKind::PromisedBrief { .. }
+                | ReplyKind::Accepted
+        );
+        let left_ms = until.saturating_since(now).as_nanos().div_ceil(1_000_000);
+        counts.then(|| Lease { holder, left_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
+    }
+
+    #[inline]
+    fn running(&self, now: Instant, token: Token) -> Option<(NodeId, Instant)> {
+        if now >= self.last_end {
+            return None;
+        }
+        let unknown = self.unknown_until.map(|until| (UNKNOWN, until));
+        self.by_slot.get(&token.slot()).copied().or(unknown).filter(|(_, until)| now < *until)
+    }
+}
+
+/// The version of a key on which a majority has agreed when it granted a lease.
+#[derive(Debug)]
+struct Held {
+    key: Rc<[u8]>,
+    version: Version,
+    /// See [`View::since`].
+    since: u64,
+    until: Instant,
+    wall_until: WallTime,
+}
+
+/// The leases that one core holds, by key.
+#[derive(Debug, Default)]
+pub(super) struct Holdings {
+    by_token: FxHashMap<Token, Held>,
+    /// In the order in which they were got, which is nearly that of their ends.
+    ends: VecDeque<(Instant, Token, usize)>,
+    bytes: usize,
+}
+
+impl Holdings {
+    /// The version that the own copy must have to be read alone; `None` without a lease.
+    pub(super) fn version(
+        &self,
+        now: Now,
+        token: Token,
+        key: &[u8],
+        since: u64,
+    ) -> Option<Version> {
+        let held = self.by_token.get(&token)?;
+        let is_running = now.at < held.until && now.wall < held.wall_until;
+        (is_running && held.since == since && *held.key == *key).then_some(held.version)
+    }
+
+    /// Forgets a few leases that have ended. Returns true when there is room for one more.
+    pub(super) fn make_room(&mut self, now: Instant) -> bool {
+        // More than one, so that the number falls when fewer keys are read.
+        for _ in 0..4 {
+            let Some((until, token, bytes)) = self.ends.front().copied() else { break };
+            if now < until {
+                break;
+            }
+            self.ends.pop_front();
+            self.bytes -= bytes;
+            if self.by_token.get(&token).is_some_and(|held| held.until <= now) {
+                self.by_token.remove(&token);
+            }
+        }
+        self.bytes < HELD_BYTES_MAX
+    }
+
+    /// Keeps the lease of a read that was sent at `sent`.
+    pub(super) fn hold(
+        &mut self,
+        (token, key): (Token, Rc<[u8]>),
+        since: u64,
+        version: Version,
+        sent: Now,
+        term: Duration,
+    ) {
+        // The rest is for clocks that run faster than this one.
+        let usable = term * 4 / 5;
+        let (until, wall_until) = (sent.at + usable, sent.wall + usable);
+        let bytes = HELD_BYTES + key.len();
+        self.bytes += bytes;
+        self.ends.push_back((until, token, bytes));
+        self.by_token.insert(token, Held { key, version, since, until, wall_until });
+        assert!(self.by_token.len() <= self.ends.len(), "each lease has an end");
+    }
+}

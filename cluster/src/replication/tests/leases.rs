@@ -1,0 +1,256 @@
+//! Read leases: at their holder, at other coordinators, and at the replicas that grant them.
+
+use std::time::Duration;
+
+use super::kit::{CONFIG, End};
+use super::script::{Script, found, promised, record};
+use super::*;
+use crate::mutation::{Draft, Mutation};
+use crate::time::{Instant, Now};
+use crate::token::Slot;
+use crate::topology::Change;
+use crate::topology::tests::{member, topology};
+use crate::wire::message::{AskKind, Lease, Reason, Reply, ReplyKind};
+
+const LEASING: Config = Config { has_read_leases: true, ..CONFIG };
+const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn view_of(topology: Topology) -> View {
+    let placement = Arc::new(Placement::new(&topology));
+    View::new(Arc::new(topology), placement, Some(NodeId(1)))
+}
+
+/// A key whose first replica is this node of three.
+fn key_of(first: u16) -> Vec<u8> {
+    let placement = Placement::new(&topology(3, 3));
+    let is_its = |key: &Vec<u8>| placement.replicas(Slot::of(key).first())[0] == NodeId(first);
+    (0..).map(|number| format!("k{number}").into_bytes()).find(is_its).unwrap()
+}
+
+/// Answers the latest request with a lease of `holder`.
+fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Option<&Mutation<'_>>) {
+    let lease = Some(Lease { holder: NodeId(holder), left_ms: 500 });
+    let reply = Reply { request: script.last().1.request, kind, lease };
+    script.coordinator.on_answer(script.now(), NodeId(from), reply, it);
+    script.drain();
+}
+
+/// Node 1, whose read has got a lease 100 ms after it was sent.
+fn holder(key: &[u8]) -> Script {
+    let mut script = Script::with(LEASING);
+    script.view(topology(3, 3));
+    let read = script.begin(key, Level::Linearizable, Work::Read);
+    script.reply(1, found(), Some(&record(key, b"v", 5)));
+    script.run_for(ms(100));
+    leased(&mut script, 2, 1, found(), Some(&record(key, b"v", 5)));
+    assert_eq!(script.ends[&read], End::Value(Some(b"v".to_vec())));
+    script
+}
+
+/// Begins a read, and returns the number of replicas that it asks.
+fn asked_count(script: &mut Script, key: &[u8]) -> usize {
+    script.begin(key, Level::Linearizable, Work::Read);
+    script.last().0.len()
+}
+
+#[test]
+fn holder_reads_its_own_copy_alone() {
+    let key = key_of(1);
+    let mut script = holder(&key);
+    let read = script.begin(&key, Level::Linearizable, Work::Read);
+    assert_eq!(script.last().0, [NodeId(1)]);
+    script.reply(1, found(), Some(&record(&key, b"v", 5)));
+    assert_eq!(script.ends[&read], End::Value(Some(b"v".to_vec())));
+    assert_eq!(script.coordinator.stats().lease_reads, 1);
+    // The script gives all keys of a slot one token.
+    assert_eq!(asked_count(&mut script, &[b"{", &key[..], b"}"].concat()), 3);
+}
+
+#[test]
+fn changed_or_refused_copy_takes_a_majority() {
+    let key = key_of(1);
+    let refused = ReplyKind::Refused { epoch: 0, reason: Reason::Behind };
+    for (kind, own) in [(found(), Some(record(&key, b"w", 6))), (found(), None), (refused, None)] {
+        let mut script = holder(&key);
+        let read = script.begin(&key, Level::Linearizable, Work::Read);
+        script.reply(1, kind, own.as_ref());
+        assert_eq!((script.ends.get(&read), script.last().0.len()), (None, 3));
+    }
+}
+
+/// It counts from when the read was sent, and a fifth is left for clocks that run faster.
+#[test]
+fn holder_gives_up_before_the_lease_ends() {
+    let key = key_of(1);
+    let mut script = holder(&key);
+    script.run_for(ms(299));
+    assert_eq!(asked_count(&mut script, &key), 1);
+    script.run_for(ms(1));
+    assert_eq!(asked_count(&mut script, &key), 3);
+}
+
+#[test]
+fn lease_ends_by_either_clock() {
+    let key = key_of(1);
+    for (monotonic, wall) in [(ms(0), ms(300)), (ms(300), ms(0))] {
+        let mut script = holder(&key);
+        let now = Now { at: script.now + monotonic, wall: script.now().wall + wall };
+        script.coordinator.begin(
+            now,
+            Slot::of(&key).first(),
+            &key,
+            Level::Linearizable,
+            Work::Read,
+        );
+        script.drain();
+        assert_eq!(script.last().0.len(), 3);
+    }
+}
+
+/// Only its wall clock shows that the answer has waited for long.
+#[test]
+fn suspended_holder_takes_no_old_grant() {
+    let key = key_of(1);
+    let mut script = Script::with(LEASING);
+    script.view(topology(3, 3));
+    script.begin(&key, Level::Linearizable, Work::Read);
+    script.reply(1, found(), None);
+    let now = Now { wall: script.now().wall + ms(400), ..script.now() };
+    let lease = Some(Lease { holder: NodeId(1), left_ms: 500 });
+    let reply = Reply { request: script.last().1.request, kind: found(), lease };
+    script.coordinator.on_answer(now, NodeId(2), reply, None);
+    script.drain();
+    script.coordinator.begin(now, Slot::of(&key).first(), &key, Level::Linearizable, Work::Read);
+    script.drain();
+    assert_eq!(script.last().0.len(), 3);
+}
+
+#[test]
+fn lease_beyond_the_deadline_acknowledges_nothing() {
+    let mut script = Script::new(3);
+    let op = script.begin(b"k", Level::Quorum, write());
+    script.reply(1, WRITTEN, None);
+    let lease = Some(Lease { holder: NodeId(3), left_ms: u32::MAX });
+    let reply = Reply { request: script.last().1.request, kind: WRITTEN, lease };
+    script.coordinator.on_answer(script.now(), NodeId(2), reply, None);
+    script.run_for(CONFIG.request_timeout);
+    assert!(matches!(script.ends[&op], End::Done(Outcome::Unknown(_))));
+}
+
+#[test]
+fn lease_ends_with_a_flush() {
+    let key = key_of(1);
+    let mut script = holder(&key);
+    script.view(topology(3, 3).after(&Change::Clear(9, 1)).unwrap().unwrap());
+    assert_eq!(asked_count(&mut script, &key), 3);
+}
+
+#[test]
+fn answer_without_a_grant_gives_no_lease() {
+    let key = key_of(1);
+    let mut script = Script::with(LEASING);
+    script.view(topology(3, 3));
+    script.begin(&key, Level::Linearizable, Work::Read);
+    script.reply(1, found(), None);
+    script.reply(2, found(), None);
+    assert_eq!(asked_count(&mut script, &key), 3);
+}
+
+/// Node 1 has begun an operation that it and node 2 have answered, the latter with a lease of node 3.
+fn waiting(level: Level, work: Work, kind: ReplyKind) -> (Script, OpId) {
+    let mut script = Script::new(3);
+    let op = script.begin(b"k", level, work);
+    script.reply(1, kind, None);
+    leased(&mut script, 2, 3, kind, None);
+    (script, op)
+}
+
+fn write() -> Work {
+    Work::Write(Draft::new(b"k", Some(b"v"), None))
+}
+
+#[test]
+fn operation_waits_for_holder_or_lease_end() {
+    for (level, work, kind) in
+        [(Level::Quorum, write(), WRITTEN), (Level::Linearizable, Work::Read, found())]
+    {
+        let (mut script, op) = waiting(level, work.clone(), kind);
+        assert!(!script.ends.contains_key(&op));
+        script.reply(3, kind, None);
+        assert!(script.ends.contains_key(&op));
+
+        let (mut script, op) = waiting(level, work, kind);
+        script.lose(3);
+        script.run_for(ms(499));
+        assert!(!script.ends.contains_key(&op), "it may be cut off, and go on reading");
+        script.run_for(ms(1));
+        assert!(script.ends.contains_key(&op));
+    }
+}
+
+#[test]
+fn read_at_quorum_does_not_wait() {
+    let (script, op) = waiting(Level::Quorum, Work::Read, found());
+    assert_eq!(script.ends[&op], End::Value(None));
+}
+
+#[test]
+fn parked_answer_of_lost_replica_is_dropped() {
+    let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
+    script.lose(2);
+    script.run_for(ms(600));
+    assert!(!script.ends.contains_key(&op));
+}
+
+#[test]
+fn holder_that_outbids_a_write_is_repaired() {
+    let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
+    script.outbid(3);
+    assert_eq!((&script.last().0[..], script.last().1.kind), (&[NodeId(3)][..], AskKind::Repair));
+    assert!(!script.ends.contains_key(&op));
+    script.reply(3, WRITTEN, None);
+    assert!(matches!(script.ends[&op], End::Done(Outcome::Acknowledged { .. })));
+}
+
+#[test]
+fn holder_that_outbids_a_promise_causes_retry() {
+    let (mut script, _) = waiting(Level::Linearizable, Work::Change, promised());
+    script.outbid(3);
+    script.run_until_asked(AskKind::Prepare);
+    assert!(script.now < Instant::ZERO + ms(100));
+}
+
+#[test]
+fn replica_names_the_holder_until_lease_ends() {
+    let (view, token) = (view_of(topology(3, 3)), Slot::of(&key_of(2)).first());
+    let at = |count: u64| Instant::ZERO + ms(1_000 + count);
+    let mut grants = Grants::new(Some(CONFIG.drift_max));
+    grants.on_view(Instant::ZERO, &view);
+    let mut ask = |from| grants.admit(at(100), &view, NodeId(from), AskKind::ReadForLease, token);
+    assert_eq!((ask(3), ask(2)), (Err(Reason::Frozen), Ok(())));
+    let lease = Lease { holder: NodeId(2), left_ms: 1 };
+    assert_eq!(grants.lease_for(at(599), token, ReplyKind::Accepted), Some(lease));
+    assert_eq!(grants.lease_for(at(600), token, ReplyKind::Accepted), None);
+    assert_eq!(grants.lease_for(at(100), Slot::of(&key_of(3)).first(), WRITTEN), None);
+
+    let moving = view_of(topology(3, 3).after(&Change::Join(member(4))).unwrap().unwrap());
+    let mut admits = |time, kind| grants.admit(at(time), &moving, NodeId(2), kind, token).is_ok();
+    assert!(!admits(200, AskKind::ReadForLease));
+    assert!(!admits(599, AskKind::Compare) && admits(600, AskKind::Compare));
+}
+
+#[test]
+fn started_replica_assumes_a_lease() {
+    let (view, token) = (view_of(topology(3, 3)), Slot::of(&key_of(2)).first());
+    let at = |count| Instant::ZERO + ms(count);
+    let mut grants = Grants::new(Some(CONFIG.drift_max));
+    grants.on_view(at(100), &view);
+    let lease = Lease { holder: NodeId(0), left_ms: 400 };
+    assert_eq!(grants.lease_for(at(200), token, WRITTEN), Some(lease));
+    assert!(grants.admit(at(200), &view, NodeId(2), AskKind::ReadForLease, token).is_err());
+    assert_eq!(grants.lease_for(at(600), token, WRITTEN), None);
+}

@@ -1,0 +1,75 @@
+//! The way of a coordinator's request to this core's replicas, and of their answer back.
+
+use gridkv_cluster::replication::Context;
+use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
+use gridkv_cluster::{Mutation, NodeId, Now, Token};
+use gridkv_storage::replicated::Answer;
+
+use super::traces::Part as Traced;
+use super::{Replication, ReplicationOutput};
+use crate::reply_to::{LinkId, Source};
+use crate::shards::Shards;
+
+impl Replication {
+    /// Grants the lease that a peer asks for. Returns false when leases stand against its request, which is refused.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        link: LinkId,
+        ask: Ask,
+        token: Token,
+    ) -> bool {
+        let Some(view) = self.coordinator.view() else { return true };
+        let Err(reason) = self.grants.admit(now.at, view, from, ask.kind, token) else {
+            return true;
+        };
+        let reply = Reply::new(ask.request, ReplyKind::Refused { epoch: view.epoch(), reason });
+        self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
+        false
+    }
+
+    /// Passes a message to one of this core's replicas.
+    pub(super) fn ask_replica(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        source: Source,
+        ask: Ask,
+        token: Token,
+        mutation: &Mutation<'_>,
+    ) {
+        // A message without a key can be answered by any shard.
+        let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);
+        let token = any.unwrap_or(token);
+        if !shards.owns(token) {
+            // The peer assumes another number of shards, until it gets the new topology.
+            return;
+        }
+        let Some(view) = self.coordinator.view().cloned() else { return };
+        let is_whole = |token| self.anti_entropy.is_whole(token);
+        let replica_state = self.replica_state();
+        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
+        let shard = shards.of(token);
+        let before = shard.waiting_bytes();
+        shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
+        self.waiting.replace(before, shard.waiting_bytes());
+        while let Some(answer) = shard.poll_answer() {
+            self.deliver(now, answer);
+        }
+    }
+
+    /// Passes a replica's answer to its coordinator.
+    pub(super) fn deliver(&mut self, now: Now, answer: Answer<Source>) {
+        let Answer { source, token, mut reply, record } = answer;
+        reply.lease = self.grants.lease_for(now.at, token, reply.kind);
+        match source {
+            Source::Link(link) => {
+                self.traces.end(now.at, Traced::Served(reply.request, link), "answered");
+                self.outputs.push_back(ReplicationOutput::Answer { link, reply, record });
+            }
+            Source::Own => self.own_replies.push_back((reply, record)),
+        }
+    }
+}
