@@ -4,7 +4,7 @@
 #   cargo build --release && engine/dist/image.sh target/release/gridkv
 #   podman run --security-opt seccomp=engine/dist/seccomp.json --env GRIDKV_PASSWORD=secret -p 7379:7379 gridkv
 #
-# Runtimes refuse io_uring by default: seccomp.json allows what the service's unit does. BUILDER is podman, or docker.
+# Runtimes refuse io_uring by default: seccomp.json allows what the service's unit does. BUILDER is podman, buildah or docker.
 set -euo pipefail
 program=$(realpath "${1:?the program gridkv}")
 dist=$(cd "$(dirname "$0")" && pwd)
@@ -18,4 +18,6 @@ ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
 done
 install -d -m 700 "$place/data"
 install -d -m 1777 "$root/tmp"
-"${BUILDER:-podman}" build --tag "${TAG:-gridkv}" --file "$dist/Containerfile" "$place"
+"${BUILDER:-podman}" build --tag "${TAG:-gridkv}" \
+    --label "org.opencontainers.image.version=$("$program" --version | cut -d' ' -f2)" \
+    --label "org.opencontainers.image.revision=${COMMIT:-unknown}" --file "$dist/Containerfile" "$place"

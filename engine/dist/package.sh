@@ -29,7 +29,14 @@ mkdir -p "$root"/usr/share/{man/man1,bash-completion/completions,zsh/vendor-comp
 "$program" man "$root/usr/share/man/man1"
 gzip -9n "$root"/usr/share/man/man1/*
 install -m 644 "$dist"/../docs/*.md "$root/usr/share/doc/gridkv"
-sed "1s/([^)]*)/($version)/" "$dist/changelog" | gzip -9n >"$root/usr/share/doc/gridkv/changelog.gz"
+gzip -9n <"$dist/../CHANGELOG.md" >"$root/usr/share/doc/gridkv/NEWS.gz"
+gzip -9n >"$root/usr/share/doc/gridkv/changelog.gz" <<END
+gridkv ($version) unstable; urgency=medium
+
+  * Built from commit ${COMMIT:-unknown}. NEWS.gz has the changes.
+
+ -- GridKV <gridkv@localhost>  $(date --rfc-email --utc ${SOURCE_DATE_EPOCH:+--date "@$SOURCE_DATE_EPOCH"})
+END
 "$program" completions bash >"$root/usr/share/bash-completion/completions/gridkv"
 "$program" completions zsh >"$root/usr/share/zsh/vendor-completions/_gridkv"
 "$program" completions fish >"$root/usr/share/fish/vendor_completions.d/gridkv.fish"

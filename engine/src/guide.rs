@@ -75,6 +75,8 @@ macro_rules! links {
 [carried]: ../../../../../bench/RESULTS.md#clusters
 [memory]: ../../../../../bench/RESULTS.md#storage
 [hits]: ../../../../../bench/RESULTS.md#storage
+[changelog]: ../../../../../engine/CHANGELOG.md
+[`tests/releases`]: ../../../../../tests/releases
 [`SECURITY.md`]: ../../../../../.github/SECURITY.md
 [`engine/dist`]: ../../../../../engine/dist
 [`compose.yaml`]: ../../../../../engine/dist/compose.yaml
@@ -130,6 +132,7 @@ chapters! {
     operate "../docs/operate.md"
     cluster "../docs/cluster.md"
     security "../docs/security.md"
+    releases "../docs/releases.md"
     reference "../docs/reference.md"
 }
 

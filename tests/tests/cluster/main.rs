@@ -22,6 +22,7 @@ mod once;
 mod readiness;
 mod reference;
 mod refusals;
+mod releases;
 mod restores;
 mod returns;
 mod secret;

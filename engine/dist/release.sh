@@ -1,0 +1,71 @@
+#!/usr/bin/env bash
+# Checks the present commit as a release, and makes its files. It publishes nothing: see engine/docs/releases.md.
+#
+#   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages files
+#
+# Needs cargo-deny, cargo-hack, cargo-cyclonedx, dpkg-deb, buildah, and the oldest supported Rust: from rustup, or with its
+# programs in the directory OLDEST_RUST. DENY has further options for `cargo deny`, such as --offline.
+set -euo pipefail
+mkdir -p "${1:?where the files go}"
+out=$(realpath "$1")
+shift
+cd "$(dirname "$0")/../.."
+target=${CARGO_TARGET_DIR:-target}
+setting() { sed -n "s/^$1 = \"\(.*\)\"$/\1/p" Cargo.toml; }
+version=$(setting version)
+refuse() {
+    echo "release: $*" >&2
+    exit 1
+}
+
+[ -z "$(git status --porcelain)" ] || refuse "some files are not committed"
+grep -q "^## $version, " engine/CHANGELOG.md || refuse "the changelog has no section for $version"
+grep -q "^| $version |" engine/docs/releases.md || refuse "releases.md has no row for $version"
+[ -f "tests/releases/$version.tar.gz" ] || refuse "tests/releases has no archive of $version"
+COMMIT=$(git rev-parse HEAD)
+SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
+export COMMIT SOURCE_DATE_EPOCH
+
+deny() {
+    # shellcheck disable=SC2086
+    cargo deny --workspace --all-features ${DENY:-} check
+}
+
+features() {
+    RUSTFLAGS='-D warnings' cargo hack check --locked --workspace --ignore-private --each-feature --lib \
+        --target-dir "$target/features"
+}
+
+oldest() {
+    local rust
+    rust=$(setting rust-version)
+    export RUSTUP_TOOLCHAIN=$rust PATH=${OLDEST_RUST:+$OLDEST_RUST:}$PATH
+    [[ $(rustc --version) == "rustc $rust."* ]] || refuse "Rust $rust is not there"
+    cargo build --locked --package gridkv --all-features --target-dir "$target/oldest"
+}
+
+packages() {
+    cargo publish --locked --workspace --dry-run
+}
+
+files() {
+    cargo build --locked --release
+    engine/dist/package.sh "$target/release/gridkv" "$out"
+    BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/release/gridkv"
+    buildah push "gridkv:$version" "oci-archive:$out/gridkv-$version.oci.tar:gridkv:$version"
+    # It writes a file beside the manifest of each package.
+    cargo cyclonedx --format json --spec-version 1.5 --no-build-deps --override-filename sbom.cdx --manifest-path engine/Cargo.toml
+    mv engine/sbom.cdx.json "$out/gridkv-$version.cdx.json"
+    git ls-files --others --exclude-standard -z '*sbom.cdx.json' | xargs -0 rm -f
+    cd "$out"
+    sha256sum gridkv[-_]"$version"* >SHA256SUMS
+}
+
+[ $# -gt 0 ] || set -- deny features oldest packages files
+for step; do
+    echo "--- $step"
+    case $step in
+    deny | features | oldest | packages | files) ("$step") ;;
+    *) refuse "there is no step $step" ;;
+    esac
+done

@@ -1,0 +1,163 @@
+//! What each release has written is read by the present program: `tests/releases/VERSION.tar.gz` has the directories
+//! of its nodes, a snapshot, and its messages between nodes.
+//!
+//! The archive of a release never changes. This writes that of the present version:
+//! `UPDATE_RELEASE=1 cargo test --workspace --test cluster releases`.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use gridkv_cluster::wire::{VERSION, VERSION_MIN};
+use gridkv_tests::client::Client;
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::despite_stalls;
+use gridkv_tests::program::{Program, command, run};
+
+const WRITES: [&str; 12] = [
+    "SET flushed gone",
+    "FLUSHALL",
+    "SET string first",
+    "SET string second",
+    "SET deleted gone",
+    "DEL deleted",
+    "SET expired gone PXAT 1",
+    "SET expiring later PXAT 4102444800000",
+    "SETRANGE long 100000 end",
+    "HSET hash one 1 two 2",
+    "HPEXPIREAT hash 4102444800000 FIELDS 1 two",
+    "GRIDKV ONCE id INCRBY counter 5",
+];
+
+/// Requests with their replies, which must hold for the archives of all releases.
+const READS: [(&str, &str); 9] = [
+    ("EXISTS flushed deleted expired", "0"),
+    ("GET string", "second"),
+    ("GET expiring", "later"),
+    ("PEXPIRETIME expiring", "4102444800000"),
+    ("GETRANGE long 100000 -1", "end"),
+    ("HGET hash one", "1"),
+    ("HPEXPIRETIME hash FIELDS 1 two", "4102444800000"),
+    ("GET counter", "5"),
+    ("DBSIZE", "5"),
+];
+
+fn releases() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+}
+
+fn samples() -> String {
+    std::fs::read_to_string(releases().join("../../cluster/src/wire/samples.txt"))
+        .expect("the samples are in the repository")
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a path that is a text")
+}
+
+fn tool(name: &str, arguments: &[&str]) {
+    assert!(
+        Command::new(name).args(arguments).status().expect("it is installed").success(),
+        "{arguments:?}"
+    );
+}
+
+fn start(backend: &str, data: &Path) -> Program {
+    let options = ["--segment", "1MiB", "--cores", "1", "--shards", "2"];
+    Program::start(&[&["--storage", backend, "--data", text(data)], &options[..]].concat())
+}
+
+fn write(client: &mut Client) {
+    for line in WRITES {
+        let reply = client.ask(line);
+        assert!(!matches!(reply, gridkv_core::resp::Value::Error(_)), "{line}: {reply:?}");
+    }
+}
+
+fn read(client: &mut Client, what: &str) {
+    for (line, reply) in READS {
+        assert_eq!(client.say(line), reply, "{line} in {what}");
+    }
+    assert_eq!(client.say("GRIDKV ONCE id INCRBY counter 5"), "5", "{what}");
+    assert_eq!(client.say("APPEND string !"), "7", "{what}");
+}
+
+fn write_archive(archive: &Path) {
+    let place = tempfile::tempdir().expect("a directory");
+    for backend in ["file", "lsm"] {
+        let mut program = start(backend, &place.path().join(backend));
+        write(&mut program.connect());
+        if backend == "file" {
+            let address = program.address.to_string();
+            let ended = run(command(&["snapshot", "kept", "--node", &address]));
+            assert!(ended.status.success(), "{ended:?}");
+        }
+        assert!(program.terminate().success());
+    }
+    let mut cluster = Cluster::start(3, &Spec::file());
+    write(&mut cluster.members[0].connect_at("all"));
+    for member in &mut cluster.members {
+        assert!(member.terminate().success());
+        tool("cp", &["-a", text(&member.data), text(place.path())]);
+    }
+    std::fs::write(place.path().join("samples.txt"), samples()).expect("it can be written");
+    std::fs::write(place.path().join("protocol"), VERSION.to_string()).expect("it can be written");
+    let anonymous = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
+    let what = ["-czf", text(archive), "-C", text(place.path()), "."];
+    tool("tar", &[&anonymous[..], &what].concat());
+}
+
+fn read_directories(place: &Path, release: &str) {
+    let [file, lsm, snapshot, restored] =
+        ["file", "lsm", "file/snapshots/kept", "restored"].map(|name| place.join(name));
+    for words in [
+        &["check", "--data", text(&file)][..],
+        &["restore", "--from", text(&snapshot), "--data", text(&restored)],
+    ] {
+        let ended = run(command(words));
+        assert!(ended.status.success(), "{release}: {ended:?}");
+    }
+    for (backend, data) in [("file", file), ("file", restored), ("lsm", lsm)] {
+        let program = start(backend, &data);
+        read(&mut program.connect(), &format!("{release}, {}", data.display()));
+    }
+}
+
+/// Its members find each other at other addresses.
+fn read_cluster(place: &Path, release: &str) {
+    let mut cluster = Cluster::planned(3, &Spec::file());
+    for member in &cluster.members {
+        tool("cp", &["-a", text(&place.join(&member.name)), text(&member.data)]);
+    }
+    cluster.start_all();
+    cluster.wait_until_ready();
+    read(&mut cluster.members[1].connect(), &format!("{release}, cluster"));
+}
+
+#[test]
+fn all_that_releases_have_written_is_read() {
+    if std::env::var_os("UPDATE_RELEASE").is_some() {
+        write_archive(&releases().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz")));
+    }
+    let archives = std::fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().path());
+    let archives: Vec<PathBuf> = archives.collect();
+    assert!(!archives.is_empty());
+    let present = samples();
+    let present: BTreeSet<&str> = present.lines().map(bytes_of).collect();
+    for archive in &archives {
+        let (place, release) = (tempfile::tempdir().unwrap(), text(archive));
+        tool("tar", &["--no-same-owner", "-xzf", release, "-C", text(place.path())]);
+        read_directories(place.path(), release);
+        despite_stalls(|| read_cluster(place.path(), release));
+        let file = |name| std::fs::read_to_string(place.path().join(name)).unwrap();
+        assert!(file("protocol").parse::<u16>().unwrap() >= VERSION_MIN, "{release}");
+        for sample in file("samples.txt").lines() {
+            assert!(present.contains(bytes_of(sample)), "nodes of {release} send {sample}");
+        }
+    }
+}
+
+/// A sample without its name and number.
+fn bytes_of(sample: &str) -> &str {
+    sample.rsplit(' ').next().expect("there is one part at least")
+}
