@@ -3,15 +3,18 @@
 
     bench/scaling.py PROGRAMS PEER [SECTION...]     # the directory with gridkv and gridkv-bench; a program
 
-Sections: cores, keys, values, connections, nodes. Figures are microseconds of the servers' processor time for a request,
+Sections: cores, counted, keys, values, connections, nodes, leases. Figures are microseconds of the servers' processor time for a request,
 medians of three rounds; those of the peer, in brackets, tell what the machine does to any server. `keys` needs 12 GB of
-memory, `connections` 20,000 descriptors.
+memory, `connections` 20,000 descriptors, `counted` Valgrind.
 """
+import contextlib
 import json
+import re
 import resource
 import subprocess
 import sys
 import tempfile
+import time
 from statistics import median
 
 from hashes import resident_bytes
@@ -72,6 +75,25 @@ def cores():
             row(count, [it for depth in (1, 16) for it in get_and_set(server, "-P", depth)])
 
 
+def instructions(core_count, request_count, *options):
+    """All instructions of a node that answers so many GETs, outside of the kernel."""
+    with tempfile.NamedTemporaryFile() as profile:
+        node = f"--storage memory --admin off --runtime portable --idle park --pinned false --cores {core_count}"
+        tool = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile.name}"]
+        with Server([*tool, f"{sys.argv[1]}/gridkv", *node.split(), *PORT]) as server:
+            load = ["--load", "--keys", 1000, "--reads", 1, "--warmup", "0s", "-n", request_count]
+            bench("run", f"resp://127.0.0.1:{server.address[1]}", *load, *options)
+        return int(re.search(rb"^(?:summary|totals): (\d+)", open(profile.name, "rb").read(), re.M)[1])
+
+
+def counted():
+    """Instructions do not depend on the number of processors. A short run is subtracted: its start and its end."""
+    head("cores: instructions a GET", "one at a time", "4 connections, pipeline 256")
+    for count in (1, 2, 4, 16, 64):
+        loads = ((10_000, "-c", 1), (400_000, "-c", 4, "-P", 256))
+        row(count, [(instructions(count, 2_000 + n, *rest) - instructions(count, 2_000, *rest)) / n for n, *rest in loads])
+
+
 def keys():
     head("keys with 16 bytes, pipeline 16", "GET", "SET", "resident bytes a key")
     for count in (1_000_000, 10_000_000, 100_000_000):
@@ -102,8 +124,31 @@ def nodes():
         row(count, [it["figures"]["server"]["cpu_us_per_request"] for it in reports])
 
 
+def leases():
+    """Three nodes on one processor, whose sum the time is. The client sends each key to its first replica."""
+    head("linearizable, pipeline 16: keys, reads", "without leases", "with leases")
+    loads = [(1_000, 1), (10_000, 1), (100_000, 1), (1_000, 0.95), (1_000, 0)]
+    figures = []
+    for is_on in ("false", "true"):
+        with contextlib.ExitStack() as stack:
+            place, servers = stack.enter_context(tempfile.TemporaryDirectory()), []
+            for number in range(3):
+                start = ["--join", "127.0.0.1:17380"] if number else ["--bootstrap", "true"]
+                own = ["--cluster", f"127.0.0.1:{17380 + number}", "--data", f"{place}/{number}"]
+                servers.append(stack.enter_context(ours("--cores", "1", "--read-leases", is_on, *own, *start)))
+            # Until the slots have moved.
+            time.sleep(10)
+            first, *others = (f"127.0.0.1:{it.address[1]}" for it in servers)
+            target = f"resp://{first}?slots=yes&consistency=linearizable&peers={','.join(others)}"
+            options = ["--load", "--rounds", 3, "--warmup", "500ms", "--duration", "1s", "-c", 12, "-P", 16]
+            reports = [bench("run", target, *options, "--keys", count, "--reads", reads) for count, reads in loads]
+            figures.append([median(it["server_cpu_us_per_request"] for it in report["rounds"]) for report in reports])
+    for (count, reads), both in zip(loads, zip(*figures)):
+        row(f"{count:,}, {reads:.0%}", both)
+
+
 if __name__ == "__main__":
-    sections = {it.__name__: it for it in (cores, keys, values, connections, nodes)}
+    sections = {it.__name__: it for it in (cores, counted, keys, values, connections, nodes, leases)}
     if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(sections):
         sys.exit(__doc__)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

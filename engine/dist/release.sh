@@ -4,7 +4,7 @@
 #   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages files
 #
 # Needs cargo-deny, cargo-hack, cargo-cyclonedx, dpkg-deb, buildah, and the oldest supported Rust: from rustup, or with its
-# programs in the directory OLDEST_RUST. DENY has further options for `cargo deny`, such as --offline.
+# programs in the directory OLDEST_RUST. DENY has further options for `cargo deny check`, such as --disable-fetch.
 set -euo pipefail
 mkdir -p "${1:?where the files go}"
 out=$(realpath "$1")
@@ -28,7 +28,7 @@ export COMMIT SOURCE_DATE_EPOCH
 
 deny() {
     # shellcheck disable=SC2086
-    cargo deny --workspace --all-features ${DENY:-} check
+    cargo deny --workspace --all-features check ${DENY:-}
 }
 
 features() {

@@ -16,12 +16,15 @@ use super::super::read::{Leasing, QuorumRead};
 use super::super::round::Phase;
 use super::ops::Entry;
 use super::settle::charge_for;
-use super::{Archive, Coordinator, CoordinatorOutput, op_of};
+use super::{Archive, Coordinator, CoordinatorOutput, op_of, request_of};
 use crate::model::{NodeId, Version};
 use crate::mutation::{self, Mutation};
 use crate::probe;
 use crate::time::{Instant, Now};
 use crate::wire::message::{Ask, AskKind, Lease, Reply, ReplyKind, RequestId};
+
+/// The number of the try in the repair of a holder; other repairs have 0.
+const REPAIR_ATTEMPT: u8 = 1;
 
 /// An answer that waits for the holder of a lease.
 #[derive(Debug)]
@@ -32,8 +35,8 @@ struct Parked {
     _charge: Option<Rc<Charge>>,
     holder: NodeId,
     until: Instant,
-    /// True once the holder was sent the record as a repair.
-    is_repairing: bool,
+    /// The request with which the holder was sent the record as a repair.
+    repair: Option<RequestId>,
 }
 
 /// The leases of this core, and the answers that wait for leases.
@@ -42,6 +45,8 @@ pub(super) struct Leases {
     held: Holdings,
     parked: BTreeMap<RequestId, SmallVec<[Parked; 2]>>,
     ends: BTreeSet<(Instant, RequestId, NodeId)>,
+    /// For each repair of a holder, the request whose answer waits for it.
+    repairs: BTreeMap<RequestId, RequestId>,
 }
 
 impl Leases {
@@ -58,6 +63,7 @@ impl Leases {
     pub(super) fn clear(&mut self) {
         self.parked.clear();
         self.ends.clear();
+        self.repairs.clear();
     }
 
     /// Drops the parked answers of a node that is lost: they may tell of a store that is gone.
@@ -84,6 +90,9 @@ impl Leases {
             self.parked.remove(&request);
         }
         self.ends.remove(&(parked.until, request, parked.from));
+        if let Some(repair) = parked.repair {
+            self.repairs.remove(&repair);
+        }
         Some(parked)
     }
 }
@@ -166,21 +175,21 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let request = reply.request;
-        let is_repaired = matches!(reply.kind, ReplyKind::Written { .. })
-            && self.status_of(request, from) == Some(Some(Status::Outbid));
-        if is_repaired {
-            // It has merged the record and not accepted it, so it counts for nothing else.
-            while let Some(parked) = self.leases.take(request, |it| it.holder == from) {
+        if let Some(waiting) = self.leases.repairs.get(&request).copied() {
+            let is_merged = matches!(reply.kind, ReplyKind::Written { .. });
+            while let Some(parked) = self.leases.take(waiting, |it| is_merged && it.holder == from)
+            {
                 self.unpark(now, &parked, parked.reply.kind);
             }
-        } else if let Some(lease) = reply.lease.filter(|it| self.waits_for(request, it.holder)) {
+            return self.release(now, waiting);
+        }
+        if let Some(lease) = reply.lease.filter(|it| self.waits_for(request, it.holder)) {
             let record = mutation.map(|it| Rc::new(mutation::encode(it)));
             let _charge = charge_for(&self.account, record.as_ref());
             // Its operation has ended by then, whatever a peer says.
             let until = now.at + left(lease).min(self.config.request_timeout);
             let holder = lease.holder;
-            let is_repairing = false;
-            self.leases.park(Parked { from, reply, record, _charge, holder, until, is_repairing });
+            self.leases.park(Parked { from, reply, record, _charge, holder, until, repair: None });
         } else {
             self.take_answer(now, from, reply, mutation);
         }
@@ -230,7 +239,7 @@ impl Coordinator {
     /// lease no more once its copy has changed, in whichever way.
     fn repair_holder(&mut self, request: RequestId, at: usize) {
         let parked = &mut self.leases.parked.get_mut(&request).expect("it is parked")[at];
-        if std::mem::replace(&mut parked.is_repairing, true) {
+        if parked.repair.is_some() {
             return;
         }
         let (to, id) = (smallvec![parked.holder], op_of(request).0);
@@ -241,7 +250,11 @@ impl Coordinator {
         };
         let Some(mutation) = mutation else { return };
         probe!(true, "the holder of a lease is repaired");
-        let ask = Ask { request, epoch, kind: AskKind::Repair };
+        // A number of its own: the holder merges the record and does not accept it, so its answer counts for no quorum.
+        let repair = request_of(self.ops.add(), REPAIR_ATTEMPT);
+        parked.repair = Some(repair);
+        self.leases.repairs.insert(repair, request);
+        let ask = Ask { request: repair, epoch, kind: AskKind::Repair };
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }
 

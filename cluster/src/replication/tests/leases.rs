@@ -216,6 +216,17 @@ fn holder_that_outbids_a_write_is_repaired() {
     assert!(matches!(script.ends[&op], End::Done(Outcome::Acknowledged { .. })));
 }
 
+/// Found by the simulator: the answer came when the one that had waited for it was gone.
+#[test]
+fn repaired_holder_counts_for_no_quorum() {
+    let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
+    script.outbid(3);
+    let repair = script.last().1.request;
+    script.lose(2);
+    script.answer(3, repair, WRITTEN, None);
+    assert!(!script.ends.contains_key(&op));
+}
+
 #[test]
 fn holder_that_outbids_a_promise_causes_retry() {
     let (mut script, _) = waiting(Level::Linearizable, Work::Change, promised());

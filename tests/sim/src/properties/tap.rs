@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gridkv_cluster::replication::op_of;
 use gridkv_cluster::wire::message::{self, Ask, AskKind, Message, Reply, ReplyKind, RequestId};
 use gridkv_cluster::{Instant, Mutation, Version};
 
@@ -66,11 +67,7 @@ impl World {
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
         let asked = Asked { ask, key, version, at: self.now, replica, run, store, installed };
-        let before = self.watch.tap.asked.insert((from, to, ask.request), asked);
-        if ask.kind == AskKind::Repair && before.is_some_and(|it| it.ask.kind != AskKind::Repair) {
-            // For the holder of a lease, under the number of the write that it has refused: nobody counts on this copy.
-            self.watch.tap.asked.remove(&(from, to, ask.request));
-        }
+        self.watch.tap.asked.insert((from, to, ask.request), asked);
         if ask.kind == AskKind::Write {
             let newest = self.watch.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);
@@ -105,8 +102,11 @@ impl World {
             | ReplyKind::Accepted => {
                 members_that_are_behind_do_not_vote(self, &asked);
             }
+            // Not the repair for the holder of a lease, which has another try: that one is sent once.
             ReplyKind::Refused { .. }
-                if asked.ask.kind == AskKind::Repair && reply.request != 0 =>
+                if asked.ask.kind == AskKind::Repair
+                    && reply.request != 0
+                    && op_of(reply.request).1 == 0 =>
             {
                 self.watch.tap.refused.push(asked);
             }
