@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::NodeId;
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::topology::{Change, Member, Topology, agreement};
 
@@ -63,6 +64,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let topology = settled(&world, count);
     let kept = agreement::kept_of(&topology);
     world.nodes[..count].iter_mut().for_each(|node| node.kept = Some(kept.clone()));
+    world.assume_agreed(topology);
     let starts = step(&mut world, count, |world| {
         for node in 0..count {
             let delay = world.network.up_to(Duration::from_secs(1));
@@ -96,15 +98,14 @@ fn settled(world: &World, count: usize) -> Topology {
     let mut latest = (1..count).map(|node| make(Change::Join(member(node)))).last();
     while let Some(moving) = latest.take().filter(|it| it.moving_count() > 0) {
         let mut first = 0;
-        let all = moving.slots.iter().map(|run| {
+        let mut filled = Vec::new();
+        for run in &moving.slots {
             let first = std::mem::replace(&mut first, run.last + 1);
-            Filled { first, last: run.last, since: run.since }
-        });
-        let all: Vec<Filled> = all.collect();
-        for member in &moving.members {
-            let filled = all.iter().map(|it| (member.id, *it)).collect();
-            latest = Some(make(Change::Fill(filled)));
+            let range = Filled { first, last: run.last, since: run.since };
+            let next = run.next.iter().filter_map(|node| moving.by_node(NodeId(*node)));
+            filled.extend(next.map(|member| (member.id, range)));
         }
+        latest = Some(make(Change::Fill(filled)));
     }
     topology
 }
@@ -136,5 +137,17 @@ fn step(world: &mut World, count: usize, begin: impl FnOnce(&mut World)) -> Cost
         byte_count: difference(3),
         // Epochs of earlier steps do not count.
         epoch_count: if first == 0 { 0 } else { epoch(world) - first },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_changes_of_members_take_epochs() {
+        let [_, rests, joins, leaves] = measure(1, 4);
+        assert!(rests.message_count > 0 && rests.epoch_count == 0, "{rests:?}");
+        assert!(joins.epoch_count > 1 && leaves.epoch_count > 1, "{joins:?} {leaves:?}");
     }
 }

@@ -186,6 +186,11 @@ impl World {
         self.report.count("checked: topologies");
     }
 
+    /// Takes a topology that the nodes have on their disks from the start as one that was voted on.
+    pub(crate) fn assume_agreed(&mut self, topology: Topology) {
+        self.watch.topologies.insert(topology.epoch, topology);
+    }
+
     /// Notes that a node has requested to remove everything.
     pub(crate) fn on_flushing(&mut self, node: usize, asked: Version) {
         self.watch.flushes.push(Flush { node, asked, begun: self.now, ended: None });
