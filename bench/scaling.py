@@ -3,28 +3,33 @@
 
     bench/scaling.py PROGRAMS PEER [SECTION...]     # the directory with gridkv and gridkv-bench; a program
 
-Sections: cores, counted, keys, values, connections, nodes, leases. Figures are microseconds of the servers' processor time for a request,
+Sections: cores, counted, keys, values, connections, nodes, leases, slots. Figures are microseconds of the servers' processor time for a request,
 medians of three rounds; those of the peer, in brackets, tell what the machine does to any server. `keys` needs 12 GB of
 memory, `connections` 20,000 descriptors, `counted` Valgrind.
 """
+import collections
 import contextlib
 import json
+import os
 import re
 import resource
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from statistics import median
 
 from hashes import resident_bytes
-from transactions import Server
+from transactions import Server, encode
 
 PORT = ["--listen", "127.0.0.1:{port}"]
 
 
 def ours(*options, cpus="0"):
-    return Server([f"{sys.argv[1]}/gridkv", *"--storage memory --admin off --cpus".split(), cpus, *PORT, *options])
+    admin = [] if "--admin" in options else ["--admin", "off"]
+    return Server([f"{sys.argv[1]}/gridkv", "--storage", "memory", "--cpus", cpus, *PORT, *admin, *options])
 
 
 def theirs():
@@ -87,9 +92,9 @@ def instructions(core_count, request_count, *options):
 
 
 def counted():
-    """Instructions do not depend on the number of processors. A short run is subtracted: its start and its end."""
+    """Unlike times, these do not depend on what else the machine does. A short run is subtracted: its start and its end."""
     head("cores: instructions a GET", "one at a time", "4 connections, pipeline 256")
-    for count in (1, 2, 4, 16, 64):
+    for count in (it for it in (1, 2, 4, 16, 64) if it <= len(os.sched_getaffinity(0))):
         loads = ((10_000, "-c", 1), (400_000, "-c", 4, "-P", 256))
         row(count, [(instructions(count, 2_000 + n, *rest) - instructions(count, 2_000, *rest)) / n for n, *rest in loads])
 
@@ -124,31 +129,59 @@ def nodes():
         row(count, [it["figures"]["server"]["cpu_us_per_request"] for it in reports])
 
 
+@contextlib.contextmanager
+def cluster(count, *options):
+    """Nodes whose slots are in their places."""
+    with contextlib.ExitStack() as stack:
+        place, servers = stack.enter_context(tempfile.TemporaryDirectory()), []
+        for number in range(count):
+            start = ["--join", "127.0.0.1:17380"] if number else ["--bootstrap", "true"]
+            own = ["--cluster", f"127.0.0.1:{17380 + number}", "--data", f"{place}/{number}"]
+            servers.append(stack.enter_context(ours("--cores", "1", "--admin", f"127.0.0.1:{17480 + number}", *own, *start, *options)))
+        for number in range(count):
+            while True:
+                status = json.load(urllib.request.urlopen(f"http://127.0.0.1:{17480 + number}/status"))
+                if status["moving"] == 0 and len(status["members"]) == count:
+                    break
+                time.sleep(0.1)
+        yield servers
+
+
 def leases():
     """Three nodes on one processor, whose sum the time is. The client sends each key to its first replica."""
     head("linearizable, pipeline 16: keys, reads", "without leases", "with leases")
-    loads = [(1_000, 1), (10_000, 1), (100_000, 1), (1_000, 0.95), (1_000, 0)]
-    figures = []
-    for is_on in ("false", "true"):
-        with contextlib.ExitStack() as stack:
-            place, servers = stack.enter_context(tempfile.TemporaryDirectory()), []
-            for number in range(3):
-                start = ["--join", "127.0.0.1:17380"] if number else ["--bootstrap", "true"]
-                own = ["--cluster", f"127.0.0.1:{17380 + number}", "--data", f"{place}/{number}"]
-                servers.append(stack.enter_context(ours("--cores", "1", "--read-leases", is_on, *own, *start)))
-            # Until the slots have moved.
-            time.sleep(10)
-            first, *others = (f"127.0.0.1:{it.address[1]}" for it in servers)
-            target = f"resp://{first}?slots=yes&consistency=linearizable&peers={','.join(others)}"
-            options = ["--load", "--rounds", 3, "--warmup", "500ms", "--duration", "1s", "-c", 12, "-P", 16]
-            reports = [bench("run", target, *options, "--keys", count, "--reads", reads) for count, reads in loads]
-            figures.append([median(it["server_cpu_us_per_request"] for it in report["rounds"]) for report in reports])
-    for (count, reads), both in zip(loads, zip(*figures)):
-        row(f"{count:,}, {reads:.0%}", both)
+    for count, reads in ((1_000, 1), (10_000, 1), (100_000, 1), (1_000, 0.95), (1_000, 0)):
+        figures = []
+        for is_on in ("false", "true"):
+            with cluster(3, "--read-leases", is_on) as servers:
+                first, *others = (f"127.0.0.1:{it.address[1]}" for it in servers)
+                target = f"resp://{first}?slots=yes&consistency=linearizable&peers={','.join(others)}"
+                load = ["--load", "--keys", count, "--reads", reads, "-c", 12, "-P", 16]
+                report = bench("run", target, *load, "--rounds", 3, "--warmup", "500ms", "--duration", "1s")
+                figures.append(median(it["server_cpu_us_per_request"] for it in report["rounds"]))
+        row(f"{count:,}, {reads:.0%}", figures)
+
+
+def slots():
+    """Five nodes with three copies. Places are drawn by chance, so these are medians of five clusters."""
+    head("virtual nodes", "CLUSTER SLOTS, kB", "copies of the fullest node, by the mean", "most slots as first replica, by the mean")
+    for places in (128, 32, 8):
+        samples = []
+        for _ in range(5):
+            with cluster(5, "--virtual-nodes", str(places)) as servers, socket.create_connection(servers[0].address) as client:
+                client.sendall(encode("CLUSTER", "SLOTS") + encode("QUIT"))
+                reply = client.makefile("rb").read()
+            copies, firsts = collections.Counter(), collections.Counter()
+            for first, last, rest in re.findall(rb":(\d+)\r\n:(\d+)\r\n((?:\*3\r\n\$\d+\r\n\S+\r\n:\d+\r\n\$40\r\n\w+\r\n)+)", reply):
+                ids, count = re.findall(rb"\w{40}", rest), int(last) - int(first) + 1
+                copies.update(dict.fromkeys(ids, count))
+                firsts[ids[0]] += count
+            samples.append([len(reply) / 1000, *(max(it.values()) * 5 / it.total() for it in (copies, firsts))])
+        row(places, map(median, zip(*samples)))
 
 
 if __name__ == "__main__":
-    sections = {it.__name__: it for it in (cores, counted, keys, values, connections, nodes, leases)}
+    sections = {it.__name__: it for it in (cores, counted, keys, values, connections, nodes, leases, slots)}
     if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(sections):
         sys.exit(__doc__)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

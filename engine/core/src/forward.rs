@@ -97,7 +97,8 @@ pub(crate) struct CoreLinks {
     links: Vec<CoreLink>,
     /// A bit for each link that may have something to post, so that a turn costs no more with many cores.
     unposted: Vec<u64>,
-    /// Bytes of all unanswered requests.
+    /// Number and bytes of all unanswered requests.
+    waiting_count: usize,
     waiting_bytes: usize,
 }
 
@@ -114,7 +115,13 @@ impl CoreLinks {
             waiting_bytes: 0,
         };
         let unposted = vec![0; core_count.div_ceil(64)];
-        Self { own, links: (0..core_count).map(link).collect(), unposted, waiting_bytes: 0 }
+        Self {
+            own,
+            links: (0..core_count).map(link).collect(),
+            unposted,
+            waiting_count: 0,
+            waiting_bytes: 0,
+        }
     }
 
     /// The link to a core, to add something that is to be posted.
@@ -129,9 +136,9 @@ impl CoreLinks {
         self.waiting_bytes
     }
 
-    /// The number of requests without an answer, roughly: answers may arrive out of order.
-    pub(crate) fn waiting_count(&self) -> usize {
-        self.links.iter().map(|link| link.waiting.len()).sum()
+    /// The number of requests without an answer.
+    pub(crate) const fn waiting_count(&self) -> usize {
+        self.waiting_count
     }
 
     /// Whether a connection may send more requests to that core. The own core always has room.
@@ -171,6 +178,7 @@ impl CoreLinks {
         link.waiting.push_back(Some((reply_slot, request_bytes)));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
+        self.waiting_count += 1;
     }
 
     /// Adds an answer to the next batch for `core`.
@@ -207,6 +215,7 @@ impl CoreLinks {
     ) -> Vec<(ReplySlot, Part, &'a [u8])> {
         let link = &mut self.links[batch.from];
         let mut answers = Vec::with_capacity(batch.parts.len());
+        self.waiting_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
         for (id, part) in &batch.parts {
             let index = usize::try_from(id - link.base).expect("requests are counted with usize");
@@ -239,6 +248,7 @@ impl CoreLinks {
         link.steps.clear();
         link.is_stopped = true;
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
+        self.waiting_count -= link.waiting.iter().flatten().count();
         link.base += link.waiting.len() as u64;
         link.waiting.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
     }

@@ -1,32 +1,13 @@
 //! The input of a connection that could not be served at once: mostly a request that has arrived in part.
 
-use super::session::{Pause, Session};
-use crate::runtime::CoreState;
-
 /// Room behind a long request for the beginning of the next one, which may arrive with its end.
 const SLACK_BYTES: usize = 64 << 10;
-
-/// Serves a session from the rest of its input, and from `bytes`, which follow it.
-pub(super) fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
-    if session.input.is_empty() {
-        let (consumed, pause) = session.advance(state, bytes);
-        session.input.extend_from_slice(&bytes[consumed..]);
-        return pause;
-    }
-    let mut input = std::mem::take(&mut session.input);
-    append(&mut input, bytes, session.announced_len());
-    let (consumed, pause) = session.advance(state, &input);
-    if consumed < input.len() {
-        session.input = rest_of(input, consumed);
-    }
-    pause
-}
 
 /// Appends to a request that will have `announced_len` bytes at least.
 ///
 /// Each growth copies all that has arrived. Doubling would copy a long request once or twice over, so the room grows
 /// fourfold, in steps that end at its length. A client gets no more than that for announcing much.
-fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
+pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len > len.max(SLACK_BYTES) {
         let mut room = announced_len + SLACK_BYTES;

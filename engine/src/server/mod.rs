@@ -35,7 +35,7 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
 use smallvec::SmallVec;
 
 use self::demand::Demand;
-use self::input::{feed, rest_of};
+use self::input::{append, rest_of};
 use self::session::{Pause, Phase, Session};
 use crate::cluster::LinkEvent;
 use crate::runtime::CoreState;
@@ -620,6 +620,22 @@ impl Server {
             None
         }
     }
+}
+
+/// Serves a session from the rest of its input, and from `bytes`, which follow it.
+fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
+    if session.input.is_empty() {
+        let (consumed, pause) = session.advance(state, bytes);
+        session.input.extend_from_slice(&bytes[consumed..]);
+        return pause;
+    }
+    let mut input = std::mem::take(&mut session.input);
+    append(&mut input, bytes, session.announced_len());
+    let (consumed, pause) = session.advance(state, &input);
+    if consumed < input.len() {
+        session.input = rest_of(input, consumed);
+    }
+    pause
 }
 
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long

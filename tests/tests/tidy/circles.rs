@@ -13,7 +13,7 @@ use super::{code_lines, sources, without_tests};
 
 /// The most modules in one circle.
 const BOUNDS: [(&str, usize); 5] =
-    [("cluster", 16), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 39)];
+    [("cluster", 10), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 39)];
 
 type Module = Vec<String>;
 
