@@ -3,7 +3,7 @@
 #
 #   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages files
 #
-# Needs cargo-deny, cargo-hack, cargo-cyclonedx, dpkg-deb, buildah, and the oldest supported Rust: from rustup, or with its
+# Needs cargo-deny, cargo-hack, cargo-cyclonedx, jq, dpkg-deb, buildah, and the oldest supported Rust: from rustup, or with its
 # programs in the directory OLDEST_RUST. DENY has further options for `cargo deny check`, such as --disable-fetch.
 set -euo pipefail
 mkdir -p "${1:?where the files go}"
@@ -51,11 +51,19 @@ packages() {
 files() {
     cargo build --locked --release
     engine/dist/package.sh "$target/release/gridkv" "$out"
-    BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/release/gridkv"
-    buildah push "gridkv:$version" "oci-archive:$out/gridkv-$version.oci.tar:gridkv:$version"
+    # The format of OCI has no health check.
+    rm -f "$out/gridkv-$version.image.tar"
+    BUILDAH_FORMAT=docker BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/release/gridkv"
+    buildah push "gridkv:$version" "docker-archive:$out/gridkv-$version.image.tar:gridkv:$version"
     # It writes a file beside the manifest of each package.
-    cargo cyclonedx --format json --spec-version 1.5 --no-build-deps --override-filename sbom.cdx --manifest-path engine/Cargo.toml
-    mv engine/sbom.cdx.json "$out/gridkv-$version.cdx.json"
+    cargo cyclonedx --format json --spec-version 1.5 --override-filename sbom.cdx --manifest-path engine/Cargo.toml
+    # It also names what only the tests of the workspace turn on. Dependencies for building stay: Luau's sources are one.
+    cargo tree --locked --edges normal,build --prefix none | awk '{ print $1 " " $2 }' |
+        jq --slurp --raw-input --slurpfile sbom engine/sbom.cdx.json 'split("\n") as $built | $sbom[0]
+            | .components |= map(select(.name + " v" + .version | IN($built[])))
+            | [.metadata.component, .components[] | ."bom-ref"] as $kept
+            | .dependencies |= map(select(.ref | IN($kept[])) | .dependsOn |= (. // [] | map(select(IN($kept[])))))' \
+            >"$out/gridkv-$version.cdx.json"
     git ls-files --others --exclude-standard -z '*sbom.cdx.json' | xargs -0 rm -f
     cd "$out"
     sha256sum gridkv[-_]"$version"* >SHA256SUMS
