@@ -74,6 +74,7 @@ macro_rules! links {
 [failures]: ../../../../../bench/RESULTS.md#clusters
 [carried]: ../../../../../bench/RESULTS.md#clusters
 [memory]: ../../../../../bench/RESULTS.md#storage
+[leases]: ../../../../../bench/RESULTS.md#read-leases
 [hits]: ../../../../../bench/RESULTS.md#storage
 [changelog]: ../../../../../engine/CHANGELOG.md
 [`tests/releases`]: ../../../../../tests/releases
