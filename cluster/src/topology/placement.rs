@@ -102,16 +102,22 @@ impl Placement {
         self.ends[self.run_of(token)]
     }
 
+    /// The runs of slots with the same replicas, from the slot of `first` to that of `last`: a token of each, and its number
+    /// of slots. There are some hundred runs for 16,384 slots.
+    pub fn runs(&self, first: Token, last: Token) -> impl Iterator<Item = (Token, u16)> {
+        let next = move |token: &Token| self.run_end(*token).next().filter(|next| *next <= last);
+        std::iter::successors(Some(first), next).map(move |token| {
+            let end = self.run_end(token).min(last);
+            (token, end.slot().number() - token.slot().number() + 1)
+        })
+    }
+
     /// The share of all slots, from 0 to 1, of which `node` keeps a copy.
     #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
-        let mut slot_count = 0;
-        let mut first = 0;
-        for (end, set) in self.ends.iter().zip(&self.sets) {
-            let next = u32::from(end.slot().number()) + 1;
-            slot_count += if set.present().contains(&node) { next - first } else { 0 };
-            first = next;
-        }
+        let runs = self.runs(Token::MIN, Token::MAX);
+        let own = runs.filter(|(token, _)| self.replicas(*token).contains(&node));
+        let slot_count: u16 = own.map(|(_, slot_count)| slot_count).sum();
         f64::from(slot_count) / f64::from(SLOT_COUNT)
     }
 }
@@ -139,6 +145,18 @@ mod tests {
     use super::super::Topology;
     use super::super::tests::{join, member, topology};
     use super::*;
+
+    #[test]
+    fn runs_cover_each_slot_once() {
+        let placement = Placement::new(&topology(5, 3));
+        for (first, last) in [(0, SLOT_COUNT - 1), (5_461, 10_922), (77, 77)] {
+            let slot = |number| Slot::new(number).unwrap();
+            let runs = placement.runs(slot(first).first(), slot(last).last());
+            let sets = |(token, count): (Token, u16)| vec![placement.set(token); count.into()];
+            let by_slot = (first..=last).map(|number| placement.set(slot(number).first()));
+            assert!(runs.flat_map(sets).eq(by_slot), "from {first} to {last}");
+        }
+    }
 
     proptest! {
         /// Copies are kept by distinct members as many as can be.

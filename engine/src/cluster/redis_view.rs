@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gridkv_cluster::Token;
 use gridkv_cluster::model::NodeId;
 use gridkv_cluster::replication::Quorums;
 use gridkv_cluster::state::ClusterState;
@@ -16,7 +17,6 @@ use gridkv_cluster::topology::Topology;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::replica_set::ReplicaSet;
-use gridkv_cluster::{Slot, Token};
 use gridkv_core::error::Error;
 
 use super::control::CONTROL_CORE;
@@ -71,7 +71,12 @@ impl Leaders {
         if self.topology.epoch == other.topology.epoch && self.heard == other.heard {
             return true;
         }
-        Slot::all().all(|slot| self.of(slot.first()) == other.of(slot.first()))
+        // A leader can only change where a run of one of the two begins.
+        self.runs().chain(other.runs()).all(|(token, _)| self.of(token) == other.of(token))
+    }
+
+    fn runs(&self) -> impl Iterator<Item = (Token, u16)> {
+        self.placement.runs(Token::MIN, Token::MAX)
     }
 
     /// Whether this node leads a token's slot.
@@ -92,9 +97,7 @@ impl Leaders {
     pub(crate) fn copies(&self, quorums: Quorums) -> Copies {
         let wanted = usize::from(self.topology.replica_count);
         let (mut least, mut most, mut is_last) = (usize::MAX, 0, false);
-        let mut next = Some(Token::MIN);
-        while let Some(from) = next {
-            next = self.placement.run_end(from).next();
+        for (from, _) in self.runs() {
             let heard = self.placement.replicas(from).iter().filter(|it| self.heard.contains(it));
             let heard: Vec<NodeId> = heard.copied().collect();
             (least, most) = (least.min(heard.len()), most.max(heard.len()));
@@ -111,10 +114,13 @@ impl Leaders {
     /// the count.
     pub(crate) fn part_of(&self, count: u64) -> u64 {
         let (mut below, mut own) = (0, 0);
-        for slot in Slot::all() {
-            let leader = self.of(slot.first());
-            below += u64::from(leader.is_none() || leader < self.own);
-            own += u64::from(leader.is_some() && leader == self.own);
+        for (token, slot_count) in self.runs() {
+            let leader = self.of(token);
+            if leader.is_none() || leader < self.own {
+                below += u64::from(slot_count);
+            } else if leader == self.own {
+                own += u64::from(slot_count);
+            }
         }
         let up_to = |slot_count: u64| {
             let part = u128::from(count) * u128::from(slot_count) / u128::from(SLOT_COUNT);
@@ -325,6 +331,8 @@ mod tests {
     use gridkv_cluster::replication::ReplicaState;
     use gridkv_cluster::topology::{Change, Member};
     use gridkv_cluster::wire::VERSION;
+
+    use gridkv_cluster::Slot;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::replication::{ReplicaState, Why};
-use gridkv_cluster::{NodeId, Now, Slot, Token};
+use gridkv_cluster::{NodeId, Now, Token};
 
 use super::Replication;
 use crate::shard::Shard;
@@ -52,13 +52,13 @@ impl Replication {
         }
         reasons.extend(self.coordinator.clock_trouble(now).map(Unready::Clocks));
         let (heard, least) = (self.heard(), state.topology.copies_min());
-        let is_served = |slot: &Slot| {
-            let set = state.placement.set(slot.first());
-            self.quorums.are_met(set, least, |node| heard.contains(&node))
+        let is_served = |token: Token| {
+            self.quorums.are_met(state.placement.set(token), least, |node| heard.contains(&node))
         };
-        let unserved = Slot::all().filter(|slot| shards.owns(slot.first()) && !is_served(slot));
-        if let Some(count) = u16::try_from(unserved.count()).ok().filter(|count| *count > 0) {
-            reasons.push(Unready::NoQuorum(count));
+        let runs = shards.ends().into_iter().flat_map(|own| state.placement.runs(own.0, own.1));
+        let unserved = runs.filter(|(token, _)| !is_served(*token)).map(|(_, count)| count).sum();
+        if unserved > 0 {
+            reasons.push(Unready::NoQuorum(unserved));
         }
         reasons
     }
