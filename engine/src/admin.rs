@@ -176,7 +176,10 @@ fn accept(
         let due = service.unidentified.expire().map(|due| due.max(Duration::from_millis(1)));
         match newcomers.wait(due) {
             Ok(Settled { ready, gone }) => {
-                ready.into_iter().for_each(|newcomer| start(newcomer, service));
+                for newcomer in ready {
+                    service.unidentified.on_request(newcomer.number);
+                    start(newcomer, service);
+                }
                 for newcomer in gone {
                     service.unidentified.leave(newcomer.number);
                 }

@@ -4,7 +4,7 @@
 //! supervisor's probe, which arrives as a whole, has places of its own even here. So it is answered while
 //! slow clients hold all that they can get.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -31,6 +31,8 @@ pub(super) struct UnidentifiedClients {
 struct Waiting {
     strangers: UnidentifiedPeers<u64, Instant>,
     sockets: BTreeMap<u64, TcpStream>,
+    /// Those whose probe was handed to a thread. Once that has read it, the socket shows it no more.
+    probes: BTreeSet<u64>,
     next: u64,
 }
 
@@ -48,7 +50,7 @@ impl Waiting {
     fn without_probes(&mut self, now: Instant, strangers: Vec<u64>) -> Vec<u64> {
         let mut gone = Vec::new();
         for number in strangers {
-            if self.sockets.get(&number).is_some_and(has_probe) {
+            if self.probes.contains(&number) || self.sockets.get(&number).is_some_and(has_probe) {
                 let origin = Origin { address: None, is_known: true };
                 gone.extend(self.strangers.admit(now, number, origin));
             } else {
@@ -62,7 +64,8 @@ impl Waiting {
 impl UnidentifiedClients {
     pub(super) fn new() -> Self {
         let strangers = UnidentifiedPeers::new(RULES);
-        let waiting = Waiting { strangers, sockets: BTreeMap::new(), next: 0 };
+        let waiting =
+            Waiting { strangers, sockets: BTreeMap::new(), probes: BTreeSet::new(), next: 0 };
         Self { waiting: Mutex::new(waiting), has_changed: Condvar::new() }
     }
 
@@ -83,6 +86,15 @@ impl UnidentifiedClients {
         let gone = waiting.without_probes(now, gone);
         self.turn_out(&mut waiting, now, gone);
         Some(number)
+    }
+
+    /// Notes that a whole request has arrived, before a thread reads it. On a busy machine that thread may be slow.
+    pub(super) fn on_request(&self, number: u64) {
+        let mut waiting = self.lock();
+        waiting.strangers.on_heard(number);
+        if waiting.sockets.get(&number).is_some_and(has_probe) {
+            waiting.probes.insert(number);
+        }
     }
 
     /// Ends the connections whose time is over. Returns the time until the next one's.
@@ -118,6 +130,7 @@ impl UnidentifiedClients {
     pub(super) fn leave(&self, number: u64) -> bool {
         let mut waiting = self.lock();
         waiting.sockets.remove(&number);
+        waiting.probes.remove(&number);
         waiting.strangers.remove(number)
     }
 
@@ -126,5 +139,34 @@ impl UnidentifiedClients {
         let is_in = |waiting: &mut Waiting| waiting.sockets.contains_key(&number);
         // Nothing depends on how the wait has ended.
         drop(self.has_changed.wait_timeout_while(self.lock(), delay, is_in));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+
+    /// The thread of a request has read it, and gets no processor while strangers take all places.
+    #[test]
+    fn probe_that_was_read_keeps_its_place() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        for (target, stays) in [("/healthz", true), ("/metrics", false)] {
+            let clients = UnidentifiedClients::new();
+            let mut end = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let (mut stream, client) = listener.accept().unwrap();
+            let number = clients.admit(&stream, client).unwrap();
+            let mut request = format!("GET {target} HTTP/1.1\r\n\r\n").into_bytes();
+            end.write_all(&request).unwrap();
+            stream.peek(&mut [0]).unwrap();
+            clients.on_request(number);
+            stream.read_exact(&mut request).unwrap();
+            for _ in 0..RULES.count_max {
+                clients.admit(&end, client).unwrap();
+            }
+            assert_eq!(clients.leave(number), stays, "{target}");
+        }
     }
 }

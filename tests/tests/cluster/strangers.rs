@@ -87,13 +87,15 @@ fn strangers_at_all_ports_disturb_nobody() {
         if round == 20 {
             cluster.members[2].kill();
             cluster.members[2].start();
-            cluster.wait_for_state(0, 2, "alive");
+            // Only probes are promised a place at an admin port whose strangers have the same address.
+            cluster.wait_for_state(2, 0, "alive");
             let mut client = cluster.members[2].connect();
             assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
             gridkv_tests::until("the member is back", || client.ask("SET key 20") == ok());
             is_restarted = true;
         }
     }
+    drop(crowds);
     let turned_away = "gridkv_cluster_strangers_turned_away_total";
     assert!(cluster.members[0].metric(turned_away) > 0);
 }
