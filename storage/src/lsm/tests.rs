@@ -1,4 +1,5 @@
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::Stretch;
@@ -80,16 +81,21 @@ fn space_of_deleted_values_is_reclaimed() {
     assert_eq!(trees.values.blob_file_count(), 0);
 }
 
-/// Takes the store's files at this moment, as a crash of the process would leave them.
+/// Takes the store's files at one moment, as a crash of the process would leave them. The threads of fjall go on meanwhile, so a
+/// copy counts only if no file has changed while it was made.
 fn crash(directory: &TempDir) -> TempDir {
-    let left = tempfile::tempdir().expect("there is room for a directory");
-    let copied = std::process::Command::new("cp")
-        .args(["-r", "--sparse=always"])
-        .arg(directory.path().join(LSM_DIRECTORY))
-        .arg(left.path())
-        .status();
-    assert!(copied.expect("cp is there").success());
-    left
+    let from = directory.path().join(LSM_DIRECTORY);
+    let listing = || {
+        let found = Command::new("find").arg(&from).args(["-printf", "%p %s %T@\n"]).output();
+        found.expect("find is there").stdout
+    };
+    let copy = |_| {
+        let (left, before) = (tempfile::tempdir().ok()?, listing());
+        let mut cp = Command::new("cp");
+        let copied = cp.args(["-r", "--sparse=always"]).args([&from, left.path()]).status();
+        (copied.expect("cp is there").success() && listing() == before).then_some(left)
+    };
+    (0..100).find_map(copy).expect("the files come to rest")
 }
 
 #[test]
