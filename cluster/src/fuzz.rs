@@ -108,7 +108,10 @@ macro_rules! run {
     ($cases:expr, $len_max:expr, $test:expr) => {{
         let test: &(dyn Fn(&mut crate::fuzz::Source<'_>) + std::panic::RefUnwindSafe) = &$test;
         let rows = bolero::check!().with_iterations($cases).with_max_len($len_max);
-        rows.for_each(|bytes: &[u8]| test(&mut crate::fuzz::Source::new(bytes)));
+        // One type for all tests, so that the fuzzer's engine is compiled once.
+        let row: &(dyn Fn(&[u8]) + std::panic::RefUnwindSafe) =
+            &|bytes| test(&mut crate::fuzz::Source::new(bytes));
+        rows.for_each(row);
     }};
 }
 pub(crate) use run;

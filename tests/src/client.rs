@@ -10,6 +10,9 @@ use gridkv_core::resp::{Value, encode_command, parse_reply, scan_reply};
 
 use crate::DEADLINE;
 
+/// Most requests in a pipeline of [`Client::ask_all`].
+const PIPELINE_LEN: usize = 50;
+
 /// One connection.
 #[derive(Debug)]
 pub struct Client {
@@ -133,7 +136,7 @@ impl Client {
             // Large replies are not scanned again for every piece.
             if self.input.len() >= scanned_at {
                 match scan_reply(&self.input) {
-                    Ok(Some(scanned)) => return Ok(self.input.drain(..scanned.len).collect()),
+                    Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
                     Ok(None) => scanned_at = self.input.len() + self.input.len() / 2,
                     Err(error) => panic!("{error}: {:?}", self.input.escape_ascii()),
                 }
@@ -141,11 +144,18 @@ impl Client {
             match self.receive() {
                 Ok(_) => scanned_at = scanned_at.min(self.input.len()),
                 Err(end) => match scan_reply(&self.input) {
-                    Ok(Some(scanned)) => return Ok(self.input.drain(..scanned.len).collect()),
+                    Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
                     _ => return Err(end),
                 },
             }
         }
+    }
+
+    /// Removes received bytes. Collecting them one by one would take most of a test's time, as this is not optimised.
+    fn take(&mut self, len: usize) -> Vec<u8> {
+        let taken = self.input[..len].to_vec();
+        self.input.drain(..len);
+        taken
     }
 
     /// The next reply.
@@ -177,6 +187,28 @@ impl Client {
     /// Like [`Client::call`], for words without blanks in them.
     pub fn ask(&mut self, line: &str) -> Value {
         self.call(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Like [`Client::ask`] for each line, in pipelines, which cost a node a fraction of the time.
+    pub fn ask_all(&mut self, lines: impl IntoIterator<Item = String>) -> Vec<Value> {
+        let encoded = |line: String| encode(&line.split(' ').collect::<Vec<_>>());
+        let requests: Vec<Vec<u8>> = lines.into_iter().map(encoded).collect();
+        let mut replies = Vec::new();
+        for pipeline in requests.chunks(PIPELINE_LEN) {
+            self.send_raw(&pipeline.concat());
+            replies.extend(pipeline.iter().map(|_| self.reply()));
+        }
+        replies
+    }
+
+    /// Sets the keys `key:0`, `key:1` and so on to `value`.
+    ///
+    /// # Panics
+    ///
+    /// When a write is not acknowledged.
+    pub fn fill(&mut self, count: usize) {
+        let replies = self.ask_all((0..count).map(|key| format!("SET key:{key} value")));
+        assert_eq!(replies, vec![ok(); count]);
     }
 
     /// Sends a block from MULTI to EXEC, and returns its replies; `None` if a watched key has changed.

@@ -52,12 +52,23 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 /// # Panics
 ///
 /// When it does not within [`DEADLINE`].
-pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
+pub fn until(what: &str, condition: impl FnMut() -> bool) {
+    assert!(holds_in_time(condition), "waited in vain for: {what}");
+}
+
+/// Whether `condition` comes to hold within [`DEADLINE`].
+///
+/// It is checked less often the longer that takes: a test that waits for a timer of a node leaves the processors to the others.
+pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
+    let begun_at = Instant::now();
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain for: {what}");
-        std::thread::sleep(Duration::from_millis(2));
+        let waited = begun_at.elapsed();
+        if waited > DEADLINE {
+            return false;
+        }
+        std::thread::sleep((waited / 8).clamp(Duration::from_millis(2), Duration::from_millis(50)));
     }
+    true
 }
 
 /// Runs a test that races with a timer of the node, so that a stall of the machine fails it. It has three attempts: use it

@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
-use crate::DEADLINE;
 use crate::client::Client;
+use crate::{DEADLINE, holds_in_time};
 
 /// The name under which this package builds the program, so that cargo builds it with the tests.
 const NAME: &str = "gridkv-tested";
@@ -254,18 +253,12 @@ impl Program {
     ///
     /// When it does not end in time.
     pub fn wait(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            if let Some(status) = self.ended() {
-                self.lines.extend(self.log.iter());
-                return status;
-            }
-            if Instant::now() > deadline {
-                self.read_log();
-                panic!("it has not ended: {:#?}", self.lines);
-            }
-            std::thread::sleep(std::time::Duration::from_millis(2));
+        if !holds_in_time(|| self.ended().is_some()) {
+            self.read_log();
+            panic!("it has not ended: {:#?}", self.lines);
         }
+        self.lines.extend(self.log.iter());
+        self.ended().expect("it has ended")
     }
 
     /// Asks it to end with a signal, and waits until it has.

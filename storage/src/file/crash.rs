@@ -19,8 +19,8 @@ use crate::backend::parts::*;
 use crate::contract;
 use crate::disk::{Faults, SharedRoom, SimulatedDisk};
 
-/// Seeds in an ordinary run.
-const SEED_COUNT: u64 = 1_000;
+/// Seeds in an ordinary run. `SEEDS` asks for more, as CI does.
+const SEED_COUNT: u64 = 250;
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// The state of a key at one time.
@@ -601,18 +601,25 @@ fn run_seed(seed: u64) -> Done {
     })
 }
 
+/// The number in a variable of the environment.
+fn number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    let hex = text.strip_prefix("0x").map(|hex| u64::from_str_radix(hex, 16));
+    hex.unwrap_or_else(|| text.parse()).ok()
+}
+
+/// The number of seeds of this run.
+pub(super) fn seed_count() -> u64 {
+    number("SEEDS").unwrap_or(SEED_COUNT)
+}
+
 #[test]
 fn acknowledged_writes_survive_crashes() {
-    let number = |name: &str| {
-        let text = std::env::var(name).ok()?;
-        let hex = text.strip_prefix("0x").map(|hex| u64::from_str_radix(hex, 16));
-        hex.unwrap_or_else(|| text.parse()).ok()
-    };
     if let Some(seed) = number("SEED") {
         println!("{:?}", run_seed(seed));
         return;
     }
-    let count = number("SEEDS").unwrap_or(SEED_COUNT);
+    let count = seed_count();
     let first = number("FIRST_SEED").unwrap_or(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let done = std::thread::scope(|scope| {

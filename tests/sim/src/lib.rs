@@ -63,6 +63,8 @@ mod rest;
 mod roll_back;
 mod rot;
 pub mod scale;
+#[cfg(test)]
+mod seeds;
 mod shared_reads;
 pub mod shrink;
 pub mod standalone;

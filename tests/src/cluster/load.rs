@@ -301,8 +301,10 @@ impl Account {
     ///
     /// The first key with an impossible value.
     pub fn verify(&mut self, connection: &mut Client, settles: bool) -> Result<(), String> {
-        for key in 0..self.book.key_count() {
-            match connection.ask(&format!("GET {}", self.book.key_name(key))) {
+        let reads =
+            (0..self.book.key_count()).map(|key| format!("GET {}", self.book.key_name(key)));
+        for (key, reply) in connection.ask_all(reads).into_iter().enumerate() {
+            match reply {
                 Value::Null => self.book.check(key, None, settles)?,
                 Value::Bulk(bytes) => self.book.check(key, Some(&bytes), settles)?,
                 other => return Err(format!("GET is answered with {other:?}")),

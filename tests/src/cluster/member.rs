@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::{Spec, free_address};
 use crate::client::Client;
 use crate::program::{self, Program};
-use crate::until;
+use crate::{holds_in_time, until};
 
 /// The address at which clients reach a node; `None` while it is down.
 #[derive(Clone, Debug, Default)]
@@ -224,20 +224,18 @@ impl Member {
     ///
     /// When that does not happen in time; the message has the last status and the log.
     pub fn wait_for_status(&mut self, what: &str, mut is_so: impl FnMut(&Json) -> bool) -> Json {
-        let deadline = std::time::Instant::now() + crate::DEADLINE;
-        loop {
-            let status = self.status();
-            if is_so(&status) {
-                return status;
-            }
-            if std::time::Instant::now() > deadline {
-                let program = self.program();
-                program.read_log();
-                let log = program.lines.join("\n");
-                panic!("{} waited in vain for {what}: {status:#}\n{log}", self.name);
-            }
-            std::thread::sleep(std::time::Duration::from_millis(10));
+        let mut status = Json::Null;
+        let has_happened = holds_in_time(|| {
+            status = self.status();
+            is_so(&status)
+        });
+        if !has_happened {
+            let program = self.program();
+            program.read_log();
+            let log = program.lines.join("\n");
+            panic!("{} waited in vain for {what}: {status:#}\n{log}", self.name);
         }
+        status
     }
 
     /// A figure of its metrics page, by its full name.

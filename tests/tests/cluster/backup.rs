@@ -101,9 +101,7 @@ fn members_snapshot_has_all_its_copies() {
     for (member_count, key_count) in [(3, 300), (5, 2_000)] {
         let mut cluster = Cluster::start(member_count, &Spec::file().with("--shards 3"));
         let mut client = cluster.members[0].connect();
-        for key in 0..key_count {
-            assert_eq!(client.ask(&format!("SET key:{key} value")), ok());
-        }
+        client.fill(key_count);
         assert_eq!(client.ask("SET gone value"), ok());
         assert_eq!(client.ask("DEL gone"), Value::Integer(1));
         cluster.wait_until_whole();

@@ -93,9 +93,9 @@ fn join(cluster: &mut Cluster, arguments: &[&str]) {
 
 fn old_keys_are_there(cluster: &mut Cluster) {
     for member in &mut cluster.members {
-        let mut client = member.connect();
-        for key in 0..OLD_KEY_COUNT {
-            assert_eq!(client.ask(&format!("GET old:{key}")), bulk(format!("value:{key}")));
+        let found = member.connect().ask_all((0..OLD_KEY_COUNT).map(|it| format!("GET old:{it}")));
+        for (key, found) in found.into_iter().enumerate() {
+            assert_eq!(found, bulk(format!("value:{key}")));
         }
     }
 }
@@ -110,10 +110,8 @@ fn standalone_node_grows_into_a_changing_cluster() {
     let mut cluster = Cluster::planned(1, &Spec::file().with("--min-copies 1"));
     let data = cluster.members[0].data.display().to_string();
     let mut alone = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
-    let mut client = alone.connect();
-    for key in 0..OLD_KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET old:{key} value:{key}")), ok());
-    }
+    let writes = (0..OLD_KEY_COUNT).map(|key| format!("SET old:{key} value:{key}"));
+    assert_eq!(alone.connect().ask_all(writes), vec![ok(); OLD_KEY_COUNT]);
     assert!(alone.terminate().success());
 
     cluster.members[0].start();
@@ -180,9 +178,8 @@ fn impossible_change_is_refused_in_one_line() {
 fn last_copy_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
     let mut client = cluster.members[0].connect();
-    for key in 0..200 {
-        assert_eq!(client.ask(&format!("SET key:{key} value:{key}")), ok());
-    }
+    let writes = (0..200).map(|key| format!("SET key:{key} value:{key}"));
+    assert_eq!(client.ask_all(writes), vec![ok(); 200]);
     for at in [1, 2] {
         cluster.members[at].kill();
     }
@@ -202,9 +199,9 @@ fn last_copy_is_not_removed_by_mistake() {
     cluster.members.remove(1);
     wait_until_settled(&mut cluster);
     for member in &mut cluster.members {
-        let mut client = member.connect();
-        for key in 0..200 {
-            assert_eq!(client.ask(&format!("GET key:{key}")), bulk(format!("value:{key}")));
+        let found = member.connect().ask_all((0..200).map(|key| format!("GET key:{key}")));
+        for (key, found) in found.into_iter().enumerate() {
+            assert_eq!(found, bulk(format!("value:{key}")));
         }
     }
 }
@@ -274,9 +271,8 @@ fn tombstones_are_collected_once_all_know_them() {
     (0..600).for_each(|_| assert_eq!(client.reply(), ok()));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    for key in 0..300 {
-        assert_eq!(client.ask(&format!("DEL key:{key}")), Value::Integer(1));
-    }
+    let deleted = client.ask_all((0..300).map(|key| format!("DEL key:{key}")));
+    assert_eq!(deleted, vec![Value::Integer(1); 300]);
     until("what has ended is collected", || kept(&mut cluster, 0) == 600);
     let status = order(&mut cluster, 0, &["status"]);
     assert!(status.out.contains("gridkv remove n3"), "{}", status.out);
@@ -292,9 +288,7 @@ fn tombstones_are_collected_once_all_know_them() {
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::kill);
     cluster.start_all();
     for member in &mut cluster.members {
-        let mut client = member.connect_at("one");
-        for key in (0..300).flat_map(|key| [format!("key:{key}"), format!("session:{key}")]) {
-            assert_eq!(client.ask(&format!("GET {key}")), Value::Null, "{key}");
-        }
+        let reads = (0..300).flat_map(|it| [format!("GET key:{it}"), format!("GET session:{it}")]);
+        assert_eq!(member.connect_at("one").ask_all(reads), vec![Value::Null; 600]);
     }
 }

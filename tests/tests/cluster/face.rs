@@ -88,7 +88,7 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
 fn every_node_shows_slots_as_they_are_placed() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
-    (0..300).for_each(|it| assert_eq!(writer.ask(&format!("SET key:{it} value")), ok()));
+    writer.fill(300);
     let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
     let placed = slots(&mut clients[0]);
     assert_eq!(placed.len(), 16_384);
@@ -268,7 +268,7 @@ fn scan_is_divided_for_connections_that_say_so() {
     const COUNT: usize = 200;
     let mut cluster = Cluster::start(4, &Spec::memory());
     let mut writer = cluster.members[0].connect_at("all");
-    (0..COUNT).for_each(|it| assert_eq!(writer.ask(&format!("SET key:{it} value")), ok()));
+    writer.fill(COUNT);
     let connect_all = |cluster: &mut Cluster| -> Vec<Client> {
         cluster.members.iter_mut().map(|it| it.connect()).collect()
     };
@@ -302,7 +302,7 @@ fn scan_misses_no_key_after_leaders_change() {
     const COUNT: usize = 200;
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut writer = cluster.members[0].connect_at("all");
-    (0..COUNT).for_each(|it| assert_eq!(writer.ask(&format!("SET key:{it} value")), ok()));
+    writer.fill(COUNT);
     let mut client = cluster.members[0].connect();
     let before = slots(&mut client);
     assert!(scan(&mut client, "COUNT 50").len() < COUNT);

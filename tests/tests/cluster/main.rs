@@ -10,6 +10,7 @@ mod basics;
 mod behind;
 mod blocks;
 mod changes;
+mod clients;
 mod embedded;
 mod face;
 mod faults;

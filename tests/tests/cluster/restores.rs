@@ -133,7 +133,7 @@ fn member_without_the_plan_is_not_admitted() {
         &data,
     ]);
     let mut client = old.connect();
-    (0..100).for_each(|key| assert_eq!(client.ask(&format!("SET key:{key} value")), ok()));
+    client.fill(100);
     let path = text(&client.ask("GRIDKV SNAPSHOT all"));
 
     let (mut new, members) = newcomers(3);

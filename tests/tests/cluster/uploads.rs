@@ -191,7 +191,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     let remote = Remote::new();
     let mut old = Cluster::start(3, &Spec::file().with("--shards 2 --replicas 2"));
     let mut client = old.members[0].connect();
-    (0..100).for_each(|key| assert_eq!(client.ask(&format!("SET key:{key} value")), ok()));
+    client.fill(100);
     for member in &mut old.members {
         member.terminate();
         let options = ["--snapshot-every", "2s", "--snapshot-to", &remote.target];

@@ -247,7 +247,8 @@ fn values_of_any_size_round_trip() {
     let sizes =
         [0, 1, 100, 4_095, 4_096, 16_383, 16_384, 16_385, 65_536, 262_144, 1 << 20, 16 << 20];
     for size in sizes {
-        let value: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(size).collect();
+        let mut value = vec![0; size];
+        rng.fill(&mut value);
         for key in [b"one".to_vec(), b"two".to_vec(), any_value(&mut rng)] {
             assert_eq!(client.call(&[b"SET", &key[..], &value]), ok(), "SEED={seed:#x} {size}");
             let reply = client.call(&[b"GET", &key[..]]);

@@ -7,8 +7,6 @@ use super::*;
 
 /// Number of turns in which the store may report room to clients.
 const TURNS: usize = 2_000;
-/// Number of seeds with full disks in an ordinary run.
-const SEED_COUNT: u64 = 200;
 /// Most attempts for a write that has to wait.
 const TRIES_MAX: usize = 20_000;
 
@@ -194,7 +192,9 @@ fn restarts_on_full_disk_reuse_last_file() {
 #[test]
 fn deletions_free_a_full_disk_across_crashes() {
     let mut stuck_count = 0;
-    for seed in 0..SEED_COUNT {
+    // A seed takes four times as long as one of the crash test.
+    let seed_count = (crash::seed_count() / 5).min(200);
+    for seed in 0..seed_count {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
         let mut rig = Rig::open(disk.clone(), small());
         let mut rng = Rng::with_seed(seed);
@@ -235,7 +235,7 @@ fn deletions_free_a_full_disk_across_crashes() {
         assert!(again * 4 > count, "seed {seed}: {again} keys, and {count} at first");
     }
     // This happens in eight of 1,500 seeds.
-    assert!(stuck_count * 50 < SEED_COUNT, "{stuck_count} times");
+    assert!(stuck_count * 50 <= seed_count, "{stuck_count} times");
 }
 
 /// A read that the disk refuses fails and the next one does not.

@@ -272,6 +272,8 @@ fn start_memcached() -> SocketAddr {
 
 fn serve_memcached(stream: TcpStream) {
     use std::io::{BufRead, BufReader};
+    // Else each reply of a pipeline waits for a delayed acknowledgement.
+    stream.set_nodelay(true).unwrap();
     let mut input = BufReader::new(stream.try_clone().unwrap());
     let mut output = stream;
     let mut line = String::new();

@@ -1,17 +1,17 @@
-//! Simulates whole clusters: with kept seeds that have found bugs, with fixed seeds, and for a
-//! limited time with new seeds for each commit.
+//! Simulates whole clusters: with kept seeds that have found bugs, with fixed seeds, and in CI
+//! for a limited time with new seeds for each commit.
 //!
 //! ```text
-//! SEED=0x2a cargo test -p gridkv-sim --test seeds -- --nocapture    repeats one run
-//! SIM_SECONDS=60 cargo test -p gridkv-sim --test seeds              runs new seeds for longer
+//! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   repeats one run
+//! SIM_SECONDS=60 cargo test --workspace --lib seeds::             runs new seeds, too
 //! cargo run --release -p gridkv-sim -- --seeds 10000            runs many seeds
 //! ```
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use gridkv_sim::report::Report;
-use gridkv_sim::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
+use crate::report::Report;
+use crate::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
 
 /// Seeds that have found bugs, with descriptions. A seed leads to other events when the simulator
 /// changes, so each bug also has a unit test beside its machine.
@@ -83,7 +83,7 @@ fn promises_hold_under_all_faults() {
     }
     let found = FOUND.iter().map(|(seed, _)| *seed);
     let (mut report, mut count) = run_all(run, found.chain(0..FIXED_COUNT));
-    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(5);
+    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(0);
     let end = Instant::now() + Duration::from_secs(seconds);
     let first = commit() << 4;
     let fresh = (first..).take_while(move |_| Instant::now() < end);

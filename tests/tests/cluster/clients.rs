@@ -82,7 +82,8 @@ fn programs_in_python_work_unchanged() {
     {
         return;
     }
-    let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"];
+    let install =
+        ["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "-r"];
     if has_worked("python", Command::new(&python).args(install).arg(wanted)) {
         run(Command::new(&python).arg(sources("python").join("uses.py")), node());
         run_on_cluster(Command::new(&python).arg(sources("python").join("cluster.py")));
