@@ -228,3 +228,23 @@ impl Holdings {
         assert!(self.by_token.len() <= self.ends.len(), "each lease has an end");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn held_leases_are_bounded_and_give_back_room() {
+        const TERM: Duration = Duration::from_millis(500);
+        let (mut holdings, key) = (Holdings::default(), Rc::<[u8]>::from([7; 1_000]));
+        let sent = Now { at: Instant::ZERO, wall: WallTime::EPOCH };
+        let mut count = 0;
+        while holdings.make_room(sent.at) {
+            assert!(count * key.len() < HELD_BYTES_MAX, "{count} leases are held");
+            holdings.hold((Token(count as u64), Rc::clone(&key)), 1, Version::ZERO, sent, TERM);
+            count += 1;
+        }
+        assert!((0..count).all(|_| holdings.make_room(sent.at + TERM)));
+        assert_eq!((holdings.bytes, holdings.by_token.len()), (0, 0));
+    }
+}

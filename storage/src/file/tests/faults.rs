@@ -235,7 +235,7 @@ fn deletions_free_a_full_disk_across_crashes() {
         assert!(again * 4 > count, "seed {seed}: {again} keys, and {count} at first");
     }
     // This happens in eight of 1,500 seeds.
-    assert!(stuck_count * 50 <= seed_count, "{stuck_count} times");
+    assert!(stuck_count < 4, "{stuck_count} times");
 }
 
 /// A read that the disk refuses fails and the next one does not.
