@@ -165,7 +165,7 @@ def leases():
 def slots():
     """Five nodes with three copies. Places are drawn by chance, so these are medians of five clusters."""
     head("virtual nodes", "CLUSTER SLOTS, kB", "copies of the fullest node, by the mean", "most slots as first replica, by the mean")
-    for places in (128, 32, 8):
+    for places in (128, 32, 8, 1):
         samples = []
         for _ in range(5):
             with cluster(5, "--virtual-nodes", str(places)) as servers, socket.create_connection(servers[0].address) as client:

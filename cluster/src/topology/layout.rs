@@ -5,10 +5,13 @@
 //! tokens; members of zones that have no copy yet come first (Karger et al., 1997; DeCandia et al.,
 //! "Dynamo", 2007, section 6.2).
 //!
+//! Places are drawn by a hash, so a member that comes or goes moves no other. If each member has one place only, chance would
+//! load them very unevenly: then the places are at even distances, and all of them shift when the members change.
+//!
 //! # Invariants
 //!
-//! - The layout depends on members, weights, zones and the number of copies alone, so it is the
-//!   same on every node.
+//! - The layout depends on members, weights, zones, the number of copies and the version of the protocol alone, so it is
+//!   the same on every node.
 //! - The members of a slot are distinct. There are as many as copies of each key, or all if there are fewer.
 //! - If a slot's copies are in different zones, and those that it should have are, too, then they are in different
 //!   zones after each step between the two.
@@ -18,12 +21,12 @@ use std::sync::{Arc, OnceLock};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::Topology;
 use super::replica_set::Replicas;
 use super::slots::Set;
+use super::{Member, Topology};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot, Token};
-use crate::wire::VERSION_ZONES;
+use crate::wire::{VERSION_EVEN_RANGES, VERSION_ZONES};
 
 /// A cached layout with a hash of its inputs: filled slots do not change a layout, which takes a
 /// millisecond to compute for a hundred members. It is not part of the topology's value.
@@ -46,6 +49,17 @@ impl Topology {
         if *of == source { Arc::clone(known) } else { Arc::new(Layout::new(self)) }
     }
 
+    /// The members that stay, with their indexes.
+    fn staying(&self) -> impl Iterator<Item = (usize, &Member)> {
+        self.members.iter().enumerate().filter(|(_, member)| !self.leaving.contains(&member.node))
+    }
+
+    /// True when each member has one range of slots, and no places by chance. The change that raises the version moves no slot
+    /// for this, as a member of the older version may compute it: the next one does.
+    fn has_even_ranges(&self) -> bool {
+        self.version >= VERSION_EVEN_RANGES && self.staying().all(|(_, member)| member.weight == 1)
+    }
+
     /// Drops a cached layout that belongs to an earlier topology.
     pub(super) fn forget_layout(&mut self) {
         if self.known.0.get().is_some_and(|(of, _)| *of != source_of(self)) {
@@ -57,7 +71,8 @@ impl Topology {
 /// Hash of all inputs of a layout.
 fn source_of(topology: &Topology) -> u64 {
     let mut hash = Xxh3::new();
-    hash.update(&[topology.replica_count, u8::from(topology.version >= VERSION_ZONES)]);
+    hash.update(&[topology.replica_count]);
+    hash.update(&topology.version.to_le_bytes());
     for member in &topology.members {
         hash.update(&member.place.to_le_bytes());
         hash.update(&member.node.to_le_bytes());
@@ -80,16 +95,11 @@ pub(super) struct Layout {
 impl Layout {
     /// Computes the layout for the members that stay.
     pub(super) fn new(topology: &Topology) -> Self {
-        let mut places: Vec<(Token, usize)> = Vec::new();
-        for (index, member) in topology.members.iter().enumerate() {
-            let weight = if topology.leaving.contains(&member.node) { 0 } else { member.weight };
-            for number in 0..u64::from(weight) {
-                let mut seed = [0; 16];
-                seed[..8].copy_from_slice(&member.place.to_le_bytes());
-                seed[8..].copy_from_slice(&number.to_le_bytes());
-                places.push((Token(xxh3_64(&seed)), index));
-            }
-        }
+        let mut places = if topology.has_even_ranges() {
+            even_places(topology)
+        } else {
+            hashed_places(topology)
+        };
         // A member that stays after all has the same places as the one that was to replace it.
         places.sort_unstable();
         let staying = topology.members.len() - topology.leaving.len();
@@ -128,6 +138,41 @@ impl Layout {
         let (last, members) = &self.runs[at];
         (*last, members)
     }
+}
+
+/// The places of the members that stay, each with the index of its member.
+fn hashed_places(topology: &Topology) -> Vec<(Token, usize)> {
+    let mut places = Vec::new();
+    for (index, member) in topology.staying() {
+        for number in 0..u64::from(member.weight) {
+            let mut seed = [0; 16];
+            seed[..8].copy_from_slice(&member.place.to_le_bytes());
+            seed[8..].copy_from_slice(&number.to_le_bytes());
+            places.push((Token(xxh3_64(&seed)), index));
+        }
+    }
+    places
+}
+
+/// One place for each member that stays, at even distances. The members of each zone are spread round the ring, since a zone
+/// may have a copy of every slot.
+fn even_places(topology: &Topology) -> Vec<(Token, usize)> {
+    let mut members: Vec<_> = topology.staying().collect();
+    // A replacement has the place of its predecessor, and so its range.
+    members.sort_by_key(|(_, member)| (&member.zone, member.place));
+    let end_of = |rank: usize, count: usize| {
+        let end = ((rank as u128 + 1) << u64::BITS) / count as u128 - 1;
+        Token(u64::try_from(end).expect("the rank is below the count"))
+    };
+    let mut order = Vec::new();
+    for zone in members.chunk_by(|one, other| one.1.zone == other.1.zone) {
+        // The middle of the member's part, were the ring divided within its zone.
+        let middle = |rank: usize| end_of(2 * rank, 2 * zone.len());
+        order.extend(zone.iter().enumerate().map(|(rank, (index, _))| (middle(rank), *index)));
+    }
+    // The sort is stable: zones of one size take turns.
+    order.sort_by_key(|(middle, _)| *middle);
+    order.iter().enumerate().map(|(rank, (_, index))| (end_of(rank, order.len()), *index)).collect()
 }
 
 /// The members of slots whose first place on the ring is `places[start]`.
@@ -220,11 +265,12 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::super::Change;
+    use super::super::placement::Placement;
     use super::super::slots::{self, Filled};
-    use super::super::tests::{member, moving};
-    use super::super::{Change, Member};
+    use super::super::tests::{join, member, moving, settled};
     use super::*;
-    use crate::wire::VERSION_MIN;
+    use crate::wire::{VERSION, VERSION_MIN};
 
     fn steps(mut present: Vec<u16>, wanted: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
         // The tens of a member's number are its zone; those below have none.
@@ -278,12 +324,14 @@ mod tests {
         /// slots are filled first.
         #[test]
         fn growing_cluster_keeps_copies_in_different_zones(
-            changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12)
+            changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12),
+            has_one_place: bool,
         ) {
-            let in_zone = |number, zone: u16| Member { zone: format!("z{zone}"), weight: 8, ..member(number) };
+            let weight = if has_one_place { 1 } else { 8 };
+            let in_zone = |number, zone: u16| Member { zone: format!("z{zone}"), weight, ..member(number) };
             let mut now = Topology::first(7, [7; 16], 3, in_zone(1, 0));
             for number in 1..3 {
-                now = super::super::tests::join(&now, in_zone(number + 1, number));
+                now = join(&now, in_zone(number + 1, number));
             }
             for (number, (zone, kind, seed)) in (4..).zip(changes) {
                 let mut rng = fastrand::Rng::with_seed(seed);
@@ -311,6 +359,82 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// Members with one place each, in these zones.
+    fn with_one_place(zones: &[&str], version: u16) -> Topology {
+        let mut members = (1..).zip(zones).map(|(number, zone)| Member {
+            zone: (*zone).to_owned(),
+            weight: 1,
+            version,
+            ..member(number)
+        });
+        let first = Topology::first(7, [7; 16], 3, members.next().unwrap());
+        members.fold(first, |before, member| join(&before, member))
+    }
+
+    /// Each member's part of all slots, in percent.
+    fn shares(topology: &Topology) -> Vec<f64> {
+        let placement = Placement::new(topology);
+        topology.members.iter().map(|it| (placement.share(it.node()) * 100.0).round()).collect()
+    }
+
+    #[test]
+    fn one_place_each_gives_even_ranges() {
+        let cases: [(&[&str], &[f64]); 4] = [
+            (&[""], &[100.0]),
+            (&[""; 5], &[60.0; 5]),
+            (&["a", "a", "b", "b", "c", "c"], &[50.0; 6]),
+            (&["a", "b", "c", "a", "a", "a", "b"], &[14.0, 43.0, 100.0, 29.0, 29.0, 29.0, 57.0]),
+        ];
+        for (zones, expected) in cases {
+            let topology = with_one_place(zones, VERSION);
+            assert_eq!(shares(&topology), expected, "{zones:?}");
+            let layout = topology.layout();
+            let firsts: BTreeSet<_> = layout.runs.iter().map(|(_, members)| members[0]).collect();
+            assert_eq!((layout.runs.len(), firsts.len()), (zones.len(), zones.len()), "{zones:?}");
+        }
+    }
+
+    /// The figures of the chapter on placement: copies that a join moves, in percent of the newcomer's.
+    #[test]
+    fn join_shifts_all_even_ranges() {
+        let moved = |count: usize| {
+            let before = with_one_place(&vec![""; count], VERSION);
+            let gained = |turn: u64| {
+                let place = turn * member(1).place + 1;
+                let newcomer = Member { weight: 1, place, ..member(99) };
+                let (old, new) = (before.layout(), join(&before, newcomer).layout());
+                let gained = |slot| {
+                    new.run(slot).1.iter().filter(|it| !old.run(slot).1.contains(it)).count()
+                };
+                Slot::all().map(gained).sum::<usize>()
+            };
+            // The mean over all turns that a newcomer can have.
+            (0..=count as u64).map(gained).sum::<usize>() * 100 / (3 * usize::from(SLOT_COUNT))
+        };
+        assert_eq!([3, 5, 9, 20].map(moved), [100, 119, 177, 354]);
+    }
+
+    #[test]
+    fn replacement_takes_an_even_range_alone() {
+        let before = with_one_place(&[""; 5], VERSION);
+        let change = Change::Replace(Member { weight: 1, ..member(9) }, member(2).id);
+        let replaced = before.after(&change).unwrap().unwrap();
+        assert_eq!(replaced.filler_count(), 1);
+        assert_eq!(shares(&settled(replaced)), [60.0; 5]);
+    }
+
+    /// Members of an older version draw their one place by chance, and all have to agree.
+    #[test]
+    fn ranges_become_even_after_the_last_upgrade() {
+        let mut now = with_one_place(&[""; 5], VERSION_EVEN_RANGES - 1);
+        for member in now.members.clone() {
+            now = now.after(&Change::Join(Member { version: VERSION, ..member })).unwrap().unwrap();
+            assert_eq!(now.moving_count(), 0);
+        }
+        assert_ne!(shares(&now), [60.0; 5]);
+        assert_eq!(shares(&join(&now, now.members[0].clone())), [60.0; 5]);
     }
 
     /// All members have to take the same steps.

@@ -50,7 +50,7 @@ pub mod pubsub;
 mod samples;
 
 /// The latest version of the protocol between nodes that this code speaks.
-pub const VERSION: u16 = 17;
+pub const VERSION: u16 = 18;
 
 /// The oldest one that it speaks.
 pub const VERSION_MIN: u16 = 12;
@@ -76,6 +76,9 @@ pub const VERSION_RECEIPTS: u16 = 16;
 
 /// The first version whose nodes grant and respect [leases](message::Lease).
 pub(crate) const VERSION_LEASES: u16 = 17;
+
+/// The first version in which members with one place each divide the ring evenly.
+pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
 /// The bytes are malformed: the text says how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -307,7 +307,12 @@ pub const OPTIONS: &[OptionInfo] = &[
     ),
     option("write_quorum", "N|majority", "majority", "replicas that a write at quorum waits for"),
     option("read_quorum", "N|majority", "majority", "replicas that a read at quorum asks"),
-    option("virtual_nodes", "N", "128", "places of this node on the ring of tokens: its weight"),
+    option(
+        "virtual_nodes",
+        "N",
+        "128",
+        "places of this node on the ring of tokens: its weight; 1 on all nodes: one even range each",
+    ),
     option("request_timeout", "TIME", "1s", "how long an operation may wait for replicas"),
     option("max_clock_drift", "TIME", "500ms", "how far ahead another node's clock may be"),
     option(

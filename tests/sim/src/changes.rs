@@ -92,7 +92,9 @@ impl World {
         let how = match self.trouble.rng.u8(..8) {
             0 if !self.may_stop(node) => return false,
             0 => {
-                self.nodes[node].weight = [4, 16, 40][self.trouble.rng.usize(..3)];
+                // Even ranges end with another weight, and may come back.
+                let weights = if self.options.weight == 1 { [1, 1, 4] } else { [4, 16, 40] };
+                self.nodes[node].weight = weights[self.trouble.rng.usize(..3)];
                 self.stop(node, false);
                 self.start_later(node, 1_000);
                 self.report.count("changes: Weight");

@@ -138,6 +138,8 @@ pub struct Options {
     pub has_zones: bool,
     /// True when the nodes use read leases.
     pub has_read_leases: bool,
+    /// Places of each node on the ring, at first. With one, the nodes have even ranges.
+    pub weight: u16,
     /// Number of clients.
     pub client_count: usize,
     /// Number of keys.
@@ -202,6 +204,7 @@ impl Options {
         let is_brisk = rng.u8(..6) > 0;
         let faults = draw_faults(rng, backend, if is_brisk { 5 } else { 1 });
         let is_clock_bad = rng.bool();
+        let repair_seconds = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
         let mut options = Self {
             seed,
             node_count,
@@ -225,6 +228,7 @@ impl Options {
             has_moves: false,
             has_zones: false,
             has_read_leases: false,
+            weight: if stream(seed, "weight").u8(..5) == 0 { 1 } else { 16 },
             client_count: rng.usize(1..=8),
             key_count,
             change_percent: 50,
@@ -237,7 +241,7 @@ impl Options {
             drift_ppm: if is_clock_bad && rng.bool() { 1_000 } else { 0 },
             monotonic_ppm: 0,
             request_timeout: Duration::from_millis(rng.u64(500..3_000)),
-            repair_interval: Duration::ZERO,
+            repair_interval: Duration::from_secs(repair_seconds),
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
             sync_log_bytes: if rng.bool() { 64 << 10 } else { 256 << 10 },
             cache_bytes_max: if rng.bool() { 16 << 10 } else { 1 << 20 },
@@ -250,8 +254,6 @@ impl Options {
         let rng = &mut stream(seed, "keeps");
         options.keep_fails_percent = [0, 0, 0, 5][rng.usize(..4)];
         options.keep_slow_percent = [0, 0, 20][rng.usize(..3)];
-        let interval = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
-        options.repair_interval = Duration::from_secs(interval);
         options.aim();
         options.draw_more();
         options

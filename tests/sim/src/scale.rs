@@ -52,6 +52,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
         drift_ppm: 0,
         has_moves: false,
         has_read_leases: false,
+        weight: WEIGHT,
         monotonic_ppm: 0,
         keep_fails_percent: 0,
         keep_slow_percent: 0,
@@ -60,7 +61,6 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
         ..drawn
     };
     let mut world = World::new(options, None);
-    world.nodes.iter_mut().for_each(|node| node.weight = WEIGHT);
     let topology = settled(&world, count);
     let kept = agreement::kept_of(&topology);
     world.nodes[..count].iter_mut().for_each(|node| node.kept = Some(kept.clone()));

@@ -4,7 +4,7 @@
 //! ```text
 //! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   repeats one run
 //! SIM_SECONDS=60 cargo test --workspace --lib seeds::             runs new seeds, too
-//! cargo run --release -p gridkv-sim -- --seeds 10000            runs many seeds
+//! cargo run --release -p gridkv-sim -- --seeds 10000              runs many seeds
 //! ```
 
 use std::sync::Mutex;

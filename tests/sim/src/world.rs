@@ -605,7 +605,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         address: first_address(node),
         identity: 0,
         own: None,
-        weight: 16,
+        weight: options.weight,
         version: if options.is_upgraded { VERSION_MIN } else { VERSION },
         replaces: String::new(),
         kept: None,

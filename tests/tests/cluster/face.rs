@@ -84,6 +84,25 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
+/// Copies move between all members while they grow from three to five, and none is lost.
+#[test]
+fn one_place_a_node_shows_one_range_each() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
+    cluster.members[0].connect().fill(300);
+    for _ in 0..2 {
+        cluster.plan(Some(cluster.members[0].address));
+    }
+    cluster.start_all();
+    let reads = (0..300).map(|key| format!("GET key:{key}"));
+    let mut client = cluster.members[4].connect();
+    assert_eq!(client.ask_all(reads), vec![Value::Bulk(b"value".to_vec()); 300]);
+    // One slot of each master comes by itself.
+    assert_eq!(items(&client.ask("CLUSTER SLOTS")).len(), 2 * 5);
+    for fields in nodes(&mut client).values() {
+        assert_eq!((fields[8..].len(), slots_of(fields).len() / 10), (1, 327), "{fields:?}");
+    }
+}
+
 #[test]
 fn every_node_shows_slots_as_they_are_placed() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
