@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_each_gives_even_ranges() {
+    fn even_ranges_give_each_member_one() {
         let cases: [(&[&str], &[f64]); 4] = [
             (&[""], &[100.0]),
             (&[""; 5], &[60.0; 5]),

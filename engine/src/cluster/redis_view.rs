@@ -227,13 +227,11 @@ impl RedisClusterView {
         indexes: &BTreeMap<NodeId, usize>,
         quorums: Quorums,
     ) {
-        let mut next = Some(Token::MIN);
-        while let Some(from) = next {
-            let to = leaders.placement.run_end(from);
-            next = to.next();
+        for (from, slot_count) in leaders.runs() {
             let replicas = leaders.placement.replicas(from);
-            let (first, last) = (from.slot().number(), to.slot().number());
-            self.count(last - first + 1, leaders.placement.set(from), leaders, indexes, quorums);
+            let first = from.slot().number();
+            let last = first + (slot_count - 1);
+            self.count(slot_count, leaders.placement.set(from), leaders, indexes, quorums);
             let Some(leader) = leaders.of(from) else { continue };
             let Some(&master) = indexes.get(&leader) else { continue };
             let others = replicas.iter().filter(|node| **node != leader);

@@ -86,7 +86,7 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
 
 /// Copies move between all members while they grow from three to five, and none is lost.
 #[test]
-fn one_place_a_node_shows_one_range_each() {
+fn even_ranges_are_shown_after_joins() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
     cluster.members[0].connect().fill(300);
     for _ in 0..2 {
