@@ -1,9 +1,10 @@
 //! Hybrid logical clock: versions that follow wall time, never run backwards, and order a write
 //! after every write its node has seen.
 //!
-//! Source: Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks" (2014). The logical
-//! part is the low 16 bits of the [`Timestamp`]; when one millisecond needs more than 65,536
-//! readings, the counter carries into the next millisecond, which keeps the order and costs drift.
+//! Source: Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks" (2014). The low 16 bits
+//! of the [`Timestamp`] hold the fraction of the millisecond, where the caller knows it, and the logical
+//! counter increments the same bits. It may carry into the next millisecond, which keeps the order and
+//! costs drift.
 //!
 //! # Invariants
 //!
@@ -44,10 +45,31 @@ impl HybridClock {
     /// The next version, given the wall clock.
     #[inline]
     pub fn tick(&mut self, wall: WallTime) -> Version {
-        let next = Timestamp(self.latest.0 + 1).max(Timestamp::from_wall(wall));
+        self.tick_at(Timestamp::from_wall(wall))
+    }
+
+    /// As [`HybridClock::tick`], given the wall clock at [full resolution](crate::Now::timestamp). Nodes
+    /// with equal clocks then order their writes by time even within one millisecond.
+    #[inline]
+    pub fn tick_at(&mut self, physical: Timestamp) -> Version {
+        let next = Timestamp(self.latest.0 + 1).max(physical);
         assert!(next > self.latest);
         self.latest = next;
         Version { timestamp: next, node: self.node }
+    }
+
+    /// The next version for a plain write, which is no [ballot](Version::is_ballot).
+    #[inline]
+    pub(crate) fn tick_plain(&mut self, physical: Timestamp) -> Version {
+        let version = self.tick_at(physical);
+        if version.is_ballot() { self.tick_at(physical) } else { version }
+    }
+
+    /// The next [ballot](Version::is_ballot). The `count - 1` timestamps below it are reserved for the caller.
+    pub(crate) fn tick_ballot(&mut self, physical: Timestamp, count: usize) -> Version {
+        let first = self.tick_at(physical);
+        self.latest = Timestamp((first.timestamp.0 + count as u64 - 1) | 1);
+        Version { timestamp: self.latest, ..first }
     }
 
     /// The version that [`HybridClock::tick`] would give next.
@@ -127,6 +149,16 @@ mod tests {
     fn reading_follows_the_wall_clock() {
         let wall = WallTime::from_millis(1_700_000_000_000);
         assert_eq!(clock().tick(wall).timestamp.wall(), wall);
+    }
+
+    #[test]
+    fn equal_clocks_order_readings_within_a_millisecond() {
+        let read = |node, micros| {
+            let now = crate::Now::precise(crate::Instant::ZERO, Duration::from_micros(micros));
+            HybridClock::new(NodeId(node), Timestamp::ZERO, DRIFT_MAX).tick_at(now.timestamp())
+        };
+        assert!(read(9, 7_000_001) < read(1, 7_000_002));
+        assert_eq!(read(1, 7_000_999).timestamp.wall(), WallTime::from_millis(7_000));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The nouns that every room shares.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::time::WallTime;
 
@@ -18,8 +19,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// A reading of a [hybrid logical clock](crate::hlc): 48 bits of wall time in milliseconds, 16 bits
-/// of counter.
+/// A reading of a [hybrid logical clock](crate::hlc): 48 bits of wall time in milliseconds, and 16 bits
+/// that hold the fraction of the millisecond and serve as the logical counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
@@ -37,6 +38,12 @@ impl Timestamp {
     #[must_use]
     pub const fn last_of(wall: WallTime) -> Self {
         Self(Self::from_wall(wall).0 | 0xffff)
+    }
+
+    /// The reading that is later by `duration`.
+    pub(crate) fn after(self, duration: Duration) -> Self {
+        let units = u64::try_from((duration.as_nanos() << 16) / 1_000_000).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(units))
     }
 
     /// The wall time of the reading.
@@ -60,6 +67,11 @@ impl Version {
     pub const ZERO: Self = Self { timestamp: Timestamp::ZERO, node: NodeId(0) };
     /// Larger than, or equal to, every version.
     pub const MAX: Self = Self { timestamp: Timestamp(u64::MAX), node: NodeId(u16::MAX) };
+
+    /// True when a consensus round wrote the record. Ballots have odd timestamps, and plain writes even ones.
+    pub(crate) const fn is_ballot(self) -> bool {
+        self.timestamp.0 & 1 == 1
+    }
 }
 
 impl fmt::Display for Version {

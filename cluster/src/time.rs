@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use crate::model::Timestamp;
+
 /// Monotonic time: nanoseconds since the process, or the simulation, started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
@@ -42,7 +44,7 @@ impl Add<Duration> for Instant {
 
 /// Wall-clock time: milliseconds since 1970-01-01 00:00 UTC, without leap seconds.
 ///
-/// At most [`WallTime::MAX`], 48 bits, so that it fits into a [`Timestamp`](crate::Timestamp).
+/// At most [`WallTime::MAX`], 48 bits, so that it fits into a [`Timestamp`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallTime(u64);
 
@@ -118,4 +120,28 @@ pub struct Now {
     pub at: Instant,
     /// Time on the wall clock, which people can set.
     pub wall: WallTime,
+    /// The part of a millisecond by which the wall clock is past `wall`, in units of 1/65,536 ms.
+    fraction: u16,
+}
+
+impl Now {
+    /// A reading whose wall time has a resolution of one millisecond.
+    #[must_use]
+    pub const fn new(at: Instant, wall: WallTime) -> Self {
+        Self { at, wall, fraction: 0 }
+    }
+
+    /// A reading whose wall time is `since_epoch` after the beginning of 1970, at full resolution.
+    #[must_use]
+    pub fn precise(at: Instant, since_epoch: Duration) -> Self {
+        let nanos = u64::from(since_epoch.subsec_nanos() % 1_000_000);
+        let fraction = u16::try_from((nanos << 16) / 1_000_000).expect("below one millisecond");
+        Self { at, wall: WallTime::EPOCH + since_epoch, fraction }
+    }
+
+    /// The wall time as the physical part of a version, with a resolution of about 15 ns.
+    #[must_use]
+    pub const fn timestamp(self) -> Timestamp {
+        Timestamp(Timestamp::from_wall(self.wall).0 | self.fraction as u64)
+    }
 }

@@ -105,7 +105,7 @@ impl Cluster {
         let own = AntiEntropy::new(config, vec![ShardRange::WHOLE], opened_at, 7);
         let copies = (1..).zip(copies.iter().cloned()).collect();
         let wall = crate::time::WallTime::from_millis(2_000_000);
-        let now = Now { at: Instant::ZERO + Duration::from_secs(1), wall };
+        let now = Now::new(Instant::ZERO + Duration::from_secs(1), wall);
         let (behind, is_told_whole) = (Vec::new(), false);
         let (bytes, filled) = (0, Vec::new());
         let mut cluster = Self {
@@ -187,7 +187,7 @@ impl Cluster {
     }
 
     fn pass_time(&mut self, time: Duration) {
-        self.now = Now { at: self.now.at + time, wall: self.now.wall + time };
+        self.now = Now::new(self.now.at + time, self.now.wall + time);
         self.run();
     }
 }

@@ -199,7 +199,13 @@ fn whatever_a_replica_is_asked(source: &mut Source<'_>) {
             ReplicaState::Empty,
         ];
         let replica_state = source.pick(&standings);
-        let context = Context { view: &view, replica_state, is_whole: &|_| false, wall };
+        let context = Context {
+            started: WallTime::EPOCH,
+            view: &view,
+            replica_state,
+            is_whole: &|_| false,
+            wall,
+        };
         let mut body = Vec::new();
         message::push_ask(asking(source, view.epoch()), &archive(source, wall), &mut body);
         on_the_wire(source, &body, |message| {
@@ -232,7 +238,7 @@ impl Rig {
         let wall = WallTime::from_millis(1_700_000_000_000);
         Self {
             coordinator,
-            now: Now { at: Instant::ZERO, wall },
+            now: Now::new(Instant::ZERO, wall),
             requests: Vec::new(),
             log: Vec::new(),
             computing: Vec::new(),
@@ -244,7 +250,7 @@ impl Rig {
 
     fn step(&mut self, source: &mut Source<'_>) {
         let pause = source.pause();
-        self.now = Now { at: self.now.at + pause, wall: self.now.wall + pause };
+        self.now = Now::new(self.now.at + pause, self.now.wall + pause);
         if source.is_rare(32) {
             self.now.wall = WallTime::from_millis(source.number() >> 17);
         }
@@ -294,7 +300,14 @@ impl Rig {
         };
         let token = Slot::of(key).first();
         // A new operation may ask for a computation at once.
-        let op = self.coordinator.begin(self.now, token, key, level, work);
+        let op = self.coordinator.begin(
+            self.now,
+            crate::replication::ClientId(0),
+            token,
+            key,
+            level,
+            work,
+        );
         self.keys.insert(op, key);
         self.begun += 1;
     }

@@ -28,7 +28,7 @@ struct Rig {
 impl Rig {
     fn new(source: &mut Source<'_>) -> Self {
         let number = 1 + source.byte() % 4;
-        let now = Now { at: Instant::ZERO, wall: WallTime::from_millis(1_000_000) };
+        let now = Now::new(Instant::ZERO, WallTime::from_millis(1_000_000));
         let own = topology_own(source);
         let agreement = Agreement::new(own, None, 7, 1, now.at).unwrap();
         let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };

@@ -51,10 +51,7 @@ struct Net {
 
 impl Net {
     fn now(&self) -> Now {
-        Now {
-            at: Instant::ZERO + self.now,
-            wall: WallTime::from_millis(1_700_000_000_000) + self.now,
-        }
+        Now::new(Instant::ZERO + self.now, WallTime::from_millis(1_700_000_000_000) + self.now)
     }
 
     /// Starts a node; the first one forms the cluster.

@@ -237,7 +237,7 @@ mod tests {
     fn held_leases_are_bounded_and_give_back_room() {
         const TERM: Duration = Duration::from_millis(500);
         let (mut holdings, key) = (Holdings::default(), Rc::<[u8]>::from([7; 1_000]));
-        let sent = Now { at: Instant::ZERO, wall: WallTime::EPOCH };
+        let sent = Now::new(Instant::ZERO, WallTime::EPOCH);
         let mut count = 0;
         while holdings.make_room(sent.at) {
             assert!(count * key.len() < HELD_BYTES_MAX, "{count} leases are held");

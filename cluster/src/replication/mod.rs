@@ -21,6 +21,8 @@
 //!
 //! - A write is acknowledged when as many *distinct* replicas hold it as its level asks, each as
 //!   durably as the option of its log says.
+//! - A write that begins after another was acknowledged gets a larger version if their quorums
+//!   intersect, whatever the clocks show within the allowed drift.
 //! - A write with too few reachable replicas is refused before anything is sent. A write that was
 //!   sent and not decided is *unknown*, never failed.
 //! - A key with an expiry ends once at `linearizable`: only its coordinator judges.
@@ -48,7 +50,7 @@ pub use crate::mutation::Archive;
 pub use self::catch_up::Missed;
 pub use self::coordinator::{Config, Coordinator, CoordinatorOutput, LogSlice, Stats, op_of};
 pub use self::lease::Grants;
-pub use self::op::{Computed, Level, OpId, Outcome, Why, Work};
+pub use self::op::{ClientId, Computed, Level, OpId, Outcome, Why, Work};
 pub use self::quorum::Quorums;
 pub use self::replica::{
     Answer, Applied, Busy, Context, Hold, LEASE, PROMISE_COUNT_MAX, Records, Replica, ReplicaState,

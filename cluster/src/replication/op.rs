@@ -18,6 +18,11 @@ use super::quorum::Quorum;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
+/// The source of a sequence of operations, such as a connection. Its operations on one key take effect in the
+/// order in which they began, even if it does not wait for each result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClientId(pub u64);
+
 /// The replicas that an operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
@@ -49,6 +54,9 @@ pub enum Work {
 pub enum Computed {
     /// Keep the record as it is.
     Keep,
+    /// Keep the record as it is, after a deletion found nothing to delete. A write that only a minority
+    /// of the replicas holds must not appear later.
+    KeepDeleted,
     /// Replace the record by this one.
     Put(Draft),
 }
@@ -144,6 +152,9 @@ pub(super) enum Status {
     Yes,
     No(Reason),
     Outbid,
+    /// The replica has discarded a plain write for a newer record, which may have been acknowledged before the
+    /// write began.
+    Superseded,
     /// The replica was asked, and will not answer.
     Lost,
 }
@@ -152,6 +163,11 @@ impl Status {
     /// True when the replica has said yes, or still may.
     pub(super) const fn is_hopeful(self) -> bool {
         matches!(self, Self::Yes | Self::Asked | Self::Again(_))
+    }
+
+    /// True when the replica would accept a larger version.
+    pub(super) const fn is_conflict(self) -> bool {
+        matches!(self, Self::Outbid | Self::Superseded)
     }
 }
 
@@ -186,16 +202,6 @@ impl Targets {
     /// The epoch that requests to these replicas refer to.
     pub(super) const fn since(&self) -> u64 {
         self.since
-    }
-
-    /// Moves to the replicas of a newer topology; the states of those that stay are kept.
-    pub(super) fn move_to(&mut self, set: &ReplicaSet) {
-        assert!(set.since() >= self.since, "a topology is followed by newer ones");
-        let mut next = Self::new(set);
-        for (node, status) in &self.nodes {
-            next.set(*node, *status);
-        }
-        *self = next;
     }
 
     pub(super) fn set(&mut self, node: NodeId, status: Status) -> bool {
@@ -274,6 +280,7 @@ impl Targets {
 pub(super) struct Common {
     pub(super) token: Token,
     pub(super) key: Rc<[u8]>,
+    pub(super) client: ClientId,
     pub(super) level: Level,
     pub(super) until: Instant,
     /// The charge for the key and for the value of the request.
@@ -343,15 +350,6 @@ mod tests {
             assert_eq!(one.is_settled(), is_settled, "{status:?}");
             assert_eq!(one.wants_again(), wants_again, "{status:?}");
         }
-    }
-
-    /// What is known of replicas that stay is kept and others are unasked.
-    #[test]
-    fn remaining_replicas_keep_their_status() {
-        let mut moving = targets(&[(1, Status::Yes), (2, Status::Asked), (3, FULL)]);
-        moving.move_to(&set(&[3, 4, 1]));
-        let after = [(3, FULL), (4, Status::Unsent), (1, Status::Yes)];
-        assert_eq!(moving.nodes, targets(&after).nodes);
     }
 
     /// A quorum is one of both sets and the set that lacks it is told.

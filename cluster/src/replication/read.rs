@@ -53,13 +53,16 @@ pub(super) struct QuorumRead {
     /// The number of the try; answers to earlier tries do not count.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
+    /// True while an earlier write of the same client and key is undecided.
+    pub(super) is_blocked: bool,
     pub(super) leasing: Leasing,
 }
 
 impl QuorumRead {
     pub(super) fn new(common: Common, targets: Targets, quorum: Quorum, must_agree: bool) -> Self {
         let (told, leasing) = (SmallVec::new(), Leasing::No);
-        Self { common, targets, quorum, must_agree, told, attempt: 0, is_decided: false, leasing }
+        let (attempt, is_decided, is_blocked) = (0, false, false);
+        Self { common, targets, quorum, must_agree, told, attempt, is_decided, is_blocked, leasing }
     }
 
     /// True when a record of this rank may be the answer, so that it has to be kept.
@@ -88,6 +91,13 @@ impl QuorumRead {
         }
     }
 
+    /// Drops all answers, so that the replicas are asked again.
+    pub(super) fn restart(&mut self) {
+        self.told.clear();
+        self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
+        self.attempt = self.attempt.wrapping_add(1);
+    }
+
     /// Drops the answers if one of them came from a store that the replica has lost since.
     pub(super) fn forget(&mut self, node: NodeId) {
         if self.told.iter().any(|told| told.from == node) {
@@ -103,7 +113,7 @@ impl QuorumRead {
     }
 
     pub(super) fn evaluate(&mut self) -> ReadProgress {
-        if self.is_decided {
+        if self.is_decided || self.is_blocked {
             return ReadProgress::Pending;
         }
         if self.targets.lack(self.quorum, |it| it == Status::Yes).is_some() {
@@ -174,7 +184,7 @@ mod tests {
     use super::*;
     use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
-    use crate::replication::op::Level;
+    use crate::replication::op::{ClientId, Level};
     use crate::time::Instant;
     use crate::token::Token;
     use crate::wire::message::Reason;
@@ -184,6 +194,7 @@ mod tests {
         let common = Common {
             token: Token::MIN,
             key: Rc::from(&b"k"[..]),
+            client: ClientId::default(),
             level: Level::Quorum,
             until: Instant::ZERO,
             charge: None,

@@ -35,7 +35,7 @@ use crate::mutation::{self, Mutation};
 use crate::probe;
 use crate::time::WallTime;
 use crate::token::Token;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId};
+use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId, encode_key};
 
 /// How far ahead of a new ballot the bound of promises is written, so that later promises need no write.
 pub const LEASE: Duration = Duration::from_millis(250);
@@ -132,6 +132,9 @@ pub struct Context<'a> {
     pub is_whole: &'a dyn Fn(Token) -> bool,
     /// The present wall time.
     pub wall: WallTime,
+    /// The wall time at which this process began to serve. Data that the node has lost was written before. Ignored
+    /// while the state is [`ReplicaState::Serving`].
+    pub started: WallTime,
 }
 
 impl Context<'_> {
@@ -243,6 +246,9 @@ impl Replica {
                 Ok(Answer { reply: outbid.reply.filter(|_| request != 0), ..outbid })
             }
             AskKind::Write => {
+                if let Some(reason) = may_have_lost_newer(context, clock, token, version) {
+                    return Ok(refused(reason));
+                }
                 let is_possible =
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
                 self.write(records, request, token, mutation, is_possible)
@@ -298,8 +304,8 @@ impl Replica {
             return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
         }
         let applied = records.apply(token, mutation)?;
-        let (replaced, hold) = match applied {
-            Applied::Won { replaced } => (replaced, Hold::Appended),
+        let (replaced, hold, record) = match applied {
+            Applied::Won { replaced } => (replaced, Hold::Appended, None),
             Applied::Superseded => {
                 let newest = records.version(token, mutation.key)?;
                 if !is_possible(newest) {
@@ -308,12 +314,15 @@ impl Replica {
                     probe!(true, "a record from the future");
                     return Ok(Answer::plain(request, ReplyKind::Outbid { by: newest.into() }));
                 }
-                (false, Hold::Record)
+                // Only the coordinator can tell whether that record is concurrent or was acknowledged earlier.
+                let newer = (newest > mutation.version).then(|| encode_key(&[], newest));
+                probe!(newer.is_some(), "write superseded");
+                (false, Hold::Record, newer)
             }
         };
         self.release(mutation);
         let reply = Some(Reply::new(request, ReplyKind::Written { replaced }));
-        Ok(Answer { reply, record: None, hold })
+        Ok(Answer { reply, record, hold })
     }
 
     fn repair(
@@ -510,6 +519,22 @@ fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
             (!context.view.is_mine(token)).then_some(Reason::NotMine)
         }
     }
+}
+
+/// The reason to refuse a plain write if this node may have lost a newer, acknowledged one: confirming it
+/// would let the later write lose to the earlier. Lost versions are at most the allowed drift ahead of the start.
+fn may_have_lost_newer(
+    context: &Context<'_>,
+    clock: &HybridClock,
+    token: Token,
+    version: Version,
+) -> Option<Reason> {
+    let reason = match context.state_of(token) {
+        ReplicaState::Behind => Reason::Behind,
+        ReplicaState::Doubtful => Reason::Frozen,
+        _ => return None,
+    };
+    clock.check(version.timestamp, context.started).is_ok().then_some(reason)
 }
 
 impl Answer {

@@ -10,6 +10,13 @@
 //! name their versions in a compare-and-set. So a try takes one timestamp from the clock for each
 //! of its changes, and earlier results get those just below the ballot.
 //!
+//! # Deletions that find nothing
+//!
+//! A change that changes nothing normally writes nothing. But a write at level `one`, or with an unknown
+//! outcome, may be on a replica outside the majority, and would undo the deletion when it spreads. So such
+//! a round waits briefly for the promises of *all* replicas. Unless they all arrive and show nothing newer,
+//! it proposes the unchanged record, or a tombstone, under its ballot.
+//!
 //! # Large hashes
 //!
 //! A proposer that is a replica has the record itself. So in the first try the others leave out the value of a large
@@ -57,6 +64,8 @@ pub(super) enum Phase {
     Preparing,
     /// A majority has promised, and the driver computes the new value.
     Computing,
+    /// A deletion has found nothing, and the remaining replicas are to confirm that.
+    Confirming,
     Accepting,
     Ended,
 }
@@ -68,7 +77,7 @@ pub(super) enum RoundProgress {
     Compute(Option<Archive>, Version),
     /// A majority has promised, and the value of the newest record was left out.
     LacksValue,
-    /// Propose the record of an earlier try again, unchanged.
+    /// Propose this record unchanged: that of an earlier try, or one that a deletion could not confirm.
     Adopt(Archive),
     /// A majority has accepted.
     Done,
@@ -170,12 +179,14 @@ impl Round {
     /// Takes the promise of a replica, with its record.
     pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> RoundProgress {
         let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
-        if self.phase != Phase::Preparing || !is_asked {
+        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_asked {
             return RoundProgress::Pending;
         }
         self.targets.set(told.from, Status::Yes);
         self.told.push(told);
-        if self.targets.lack(self.quorum, |it| it == Status::Yes).is_some() {
+        if self.phase == Phase::Confirming
+            || self.targets.lack(self.quorum, |it| it == Status::Yes).is_some()
+        {
             return self.evaluate();
         }
         assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
@@ -213,6 +224,35 @@ impl Round {
         self.told.iter().all(|it| it.is_sure && it.rank.version == self.told[0].rank.version)
     }
 
+    /// Waits for all replicas to confirm that they have nothing newer than the majority. `record` is proposed
+    /// if they do not.
+    pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
+        assert!(self.is_agreed() && self.uncertain.is_empty());
+        self.kept = Some(record);
+        self.phase = Phase::Confirming;
+        self.evaluate()
+    }
+
+    /// Stops waiting for confirmations.
+    pub(super) fn give_up_confirming(&mut self) -> RoundProgress {
+        assert_eq!(self.phase, Phase::Confirming);
+        probe!(true, "deletion of nothing is written");
+        self.phase = Phase::Computing;
+        RoundProgress::Adopt(self.kept.take().expect("a confirming round has a record"))
+    }
+
+    fn evaluate_confirmations(&mut self) -> RoundProgress {
+        let has_newer = self.told.iter().any(|it| it.rank.version > self.base);
+        if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Asked)) > 0 {
+            return self.give_up_confirming();
+        }
+        if self.targets.count(|it| it == Status::Asked) > 0 {
+            return RoundProgress::Pending;
+        }
+        (self.phase, self.ballot) = (Phase::Ended, self.base);
+        RoundProgress::Done
+    }
+
     /// Notes that a replica has accepted the proposal.
     pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
         if self.phase != Phase::Accepting {
@@ -229,6 +269,9 @@ impl Round {
     }
 
     fn evaluate(&mut self) -> RoundProgress {
+        if self.phase == Phase::Confirming {
+            return self.evaluate_confirmations();
+        }
         if !matches!(self.phase, Phase::Preparing | Phase::Accepting) {
             return RoundProgress::Pending;
         }
@@ -294,7 +337,7 @@ mod tests {
     use super::*;
     use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
-    use crate::replication::op::Level;
+    use crate::replication::op::{ClientId, Level};
     use crate::time::Instant;
     use crate::token::Token;
     use crate::topology::replica_set::ReplicaSet;
@@ -333,6 +376,7 @@ mod tests {
         let common = Common {
             token: Token::MIN,
             key: Rc::from(&b"k"[..]),
+            client: ClientId::default(),
             level: Level::Linearizable,
             until: Instant::ZERO,
             charge: None,

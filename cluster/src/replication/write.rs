@@ -2,6 +2,20 @@
 //!
 //! A leaf: it sends nothing; each call returns the progress of the write.
 //!
+//! # Real-time order
+//!
+//! The first attempt takes its version from the coordinator's clock, which may be behind the clock that
+//! stamped an earlier, acknowledged write. A replica therefore reports a newer record, and its reply does
+//! not count. The next attempt has a version above everything reported so far. A replica counts once the
+//! version exceeds what it held at its *first* reply: any newer record arrived after this write began, so
+//! it is concurrent and may win. Other plain writes thus cannot starve this one.
+//!
+//! A record from a consensus round never counts as concurrent: it may carry an older value under a newer
+//! version, as after `EXPIRE`. The write is retried until it is above that record.
+//!
+//! This is the two-phase write of Lynch and Shvartsman ("Robust emulation of shared memory using dynamic
+//! quorum-acknowledged broadcasts", 1997), with the first attempt serving as the query phase.
+//!
 //! # Invariants
 //!
 //! - A decision is final; later answers only tell which replicas hold the write.
@@ -20,6 +34,8 @@ pub(super) enum WriteProgress {
     Decided(Outcome),
     /// Too many replicas have a larger version: a retry with a larger one may succeed.
     Outbid,
+    /// A retry would succeed, but so may this attempt, if the remaining replicas reply soon.
+    Contended,
 }
 
 #[derive(Debug)]
@@ -30,6 +46,12 @@ pub(super) struct QuorumWrite {
     draft: Draft,
     version: Version,
     pub(super) attempt: u8,
+    /// Number of attempts before this one that went to the present replicas.
+    earlier_count: u8,
+    /// The newer version that each replica reported in its first reply, or zero. Empty without a conflict.
+    first_replies: Vec<(NodeId, Version)>,
+    /// True while an earlier write of the same client and key is undecided.
+    pub(super) is_blocked: bool,
     replaced: bool,
     /// True when an earlier try may have left a copy on some replica.
     is_tainted: bool,
@@ -51,6 +73,9 @@ impl QuorumWrite {
             draft,
             version,
             attempt: 0,
+            earlier_count: 0,
+            first_replies: Vec::new(),
+            is_blocked: false,
             replaced: false,
             is_tainted: false,
             is_decided: false,
@@ -69,8 +94,30 @@ impl QuorumWrite {
         self.evaluate()
     }
 
+    /// Handles a replica that has discarded this attempt for a record of version `newer`.
+    pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
+        let is_concurrent = self.note_reply(from, newer) <= self.version && !newer.is_ballot();
+        self.on_answer(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
+    }
+
+    /// Handles a late reply to an earlier attempt, which still shows what the replica held after the write began.
+    pub(super) fn on_earlier_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
+        if self.attempt.wrapping_sub(attempt) <= self.earlier_count {
+            self.note_reply(from, newer);
+        }
+    }
+
+    /// Returns the version in the first reply of a replica, which is `newer` if there was none before.
+    fn note_reply(&mut self, from: NodeId, newer: Version) -> Version {
+        let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
+        first.unwrap_or_else(|| {
+            self.first_replies.push((from, newer));
+            newer
+        })
+    }
+
     pub(super) fn evaluate(&mut self) -> WriteProgress {
-        if self.is_decided {
+        if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;
         }
         if self.targets.lack(self.quorum, |it| it == Status::Yes).is_none() {
@@ -78,15 +125,27 @@ impl QuorumWrite {
                 .decide(Outcome::Acknowledged { replaced: self.replaced, version: self.version });
         }
         let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful) else {
-            return WriteProgress::Pending;
+            let is_contended = self.is_contended();
+            return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
         };
-        let may_try_again = |it: Status| it.is_hopeful() || it == Status::Outbid;
-        if self.targets.lack(self.quorum, may_try_again).is_none() {
+        if self.targets.lack(self.quorum, |it| it.is_hopeful() || it.is_conflict()).is_none() {
             return WriteProgress::Outbid;
+        }
+        let has_no_copy = !self.is_tainted
+            && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
+        if has_no_copy && self.targets.may_be_done() {
+            // The last reply decides between "not applied" and "unknown".
+            return WriteProgress::Pending;
         }
         let too_few = Why::TooFew { reachable, needed };
         let why = self.targets.refusal().map_or(too_few, Why::Refused);
         self.decide(self.failed(why))
+    }
+
+    /// True when the replicas that have replied would form a quorum for a larger version.
+    pub(super) fn is_contended(&self) -> bool {
+        let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
+        !self.is_blocked && self.targets.lack(self.quorum, has_replied).is_none()
     }
 
     /// Ends the write at its deadline.
@@ -111,24 +170,31 @@ impl QuorumWrite {
         WriteProgress::Decided(outcome)
     }
 
-    /// Moves the write to the present replicas of its key. Answers of former replicas do not count,
-    /// but may have left a copy.
+    /// Moves the write to the present replicas of its key. If the set has changed, all of them are asked
+    /// again: a new replica may have replied before it had the older writes.
     pub(super) fn move_to(&mut self, set: &ReplicaSet) {
         assert!(!self.is_decided, "a decided write keeps its replicas");
-        let before = self.targets.clone();
-        self.targets.move_to(set);
-        let is_gone = |node: &NodeId| self.targets.status(*node).is_none();
-        let has_left = |(node, status): &(NodeId, Status)| {
-            is_gone(node) && matches!(status, Status::Yes | Status::Asked | Status::Lost)
-        };
-        self.is_tainted |= before.nodes.iter().any(has_left);
+        if set.since() == self.targets.since() {
+            return;
+        }
+        self.is_tainted |= self.targets.may_be_done();
+        self.targets = Targets::new(set);
+        self.attempt = self.attempt.wrapping_add(1);
+        self.earlier_count = 0;
+        self.first_replies.clear();
     }
 
     /// Forgets the answer of a replica that has lost its store.
     pub(super) fn forget(&mut self, node: NodeId) {
         if self.targets.status(node) == Some(Status::Yes) {
             self.targets.set(node, Status::Unsent);
+            self.is_tainted = true;
         }
+    }
+
+    /// True when an earlier attempt went to the present replicas.
+    pub(super) const fn was_retried(&self) -> bool {
+        self.earlier_count > 0
     }
 
     /// The record for the replicas: the draft with the version of this try.
@@ -143,8 +209,13 @@ impl QuorumWrite {
         self.is_tainted |= self.targets.may_be_done();
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);
-        for (_, status) in &mut self.targets.nodes {
-            *status = Status::Unsent;
+        self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);
+        for at in 0..self.targets.nodes.len() {
+            let (node, status) = &mut self.targets.nodes[at];
+            let node = *node;
+            if std::mem::replace(status, Status::Unsent) == Status::Yes {
+                self.note_reply(node, Version::ZERO);
+            }
         }
     }
 }
@@ -154,7 +225,7 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
-    use crate::replication::op::Level;
+    use crate::replication::op::{ClientId, Level};
     use crate::time::Instant;
     use crate::token::Token;
     use crate::wire::message::Reason;
@@ -163,6 +234,7 @@ mod tests {
         let common = Common {
             token: Token::MIN,
             key: Rc::from(&b"k"[..]),
+            client: ClientId::default(),
             level: Level::Quorum,
             until: Instant::ZERO,
             charge: None,

@@ -161,7 +161,8 @@ pub struct Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 #[rkyv(archived = ArchivedReplyKind, attr(allow(missing_docs, reason = "as in what it archives")))]
 pub enum ReplyKind {
-    /// The mutation was applied, or was superseded before.
+    /// The mutation was applied, or was superseded before. If a plain write was superseded, the reply comes with
+    /// a mutation that has the newer version, and neither key nor value. Nodes of release 0.2.0 ignore it.
     Written {
         /// True when it replaced a live value.
         replaced: bool,

@@ -22,6 +22,8 @@ pub struct RequestHeader {
     pub token: Token,
     /// The replicas that it waits for, in a cluster.
     pub level: Level,
+    /// The connection, by a number that is unique on this node.
+    pub client: u64,
     /// The client, if its near cache is not told of its own writes; else 0.
     pub writer: u64,
 }
@@ -32,6 +34,7 @@ pub(crate) struct Request {
     command: &'static Command,
     protocol: Protocol,
     pub(crate) token: Token,
+    pub(crate) client: u64,
     /// Its arguments, one after the other, and the end of each.
     bytes: Vec<u8>,
     ends: SmallVec<[usize; 3]>,
@@ -46,7 +49,7 @@ impl Request {
         header: RequestHeader,
         arguments: &[&[u8]],
     ) -> Self {
-        let RequestHeader { command, protocol, token, .. } = header;
+        let RequestHeader { command, protocol, token, client, .. } = header;
         let bytes = arguments.concat();
         let mut end = 0;
         let ends: SmallVec<_> = arguments
@@ -57,7 +60,7 @@ impl Request {
             })
             .collect();
         let weight = waiting.weigh(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
-        Self { reply_to, command, protocol, token, bytes, ends, weight }
+        Self { reply_to, command, protocol, token, client, bytes, ends, weight }
     }
 
     fn argument(&self, index: usize) -> &[u8] {

@@ -326,7 +326,7 @@ impl ClusterNode {
                     "is damaged, or of another version: restore it, or let the node join anew";
                 wrong("data", &format!("{path} {problem}"))
             })?;
-        let now = Now { at: Instant::ZERO, wall: crate::runtime::clock::wall_time() };
+        let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
         let parts = ControlSetup {
             member: member::Member::new(
                 now,

@@ -7,8 +7,13 @@ use gridkv_core::clock::Clock;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The wall clock. Only this function of the crate reads it for stored data.
+pub(crate) fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// The wall clock, in whole milliseconds.
 pub(crate) fn wall_time() -> WallTime {
-    SystemTime::now().into()
+    WallTime::EPOCH + since_epoch()
 }
 
 /// The system's clocks, for the core on the present thread.

@@ -7,7 +7,7 @@ use gridkv_cluster::{Instant, Now};
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::views::SAMPLED_ONE_IN;
 
-use super::clock::wall_time;
+use super::clock::{since_epoch, wall_time};
 use super::{CoreState, Runtime};
 #[cfg(feature = "node")]
 use crate::cluster::replicas::Undelivered;
@@ -22,7 +22,7 @@ impl CoreState {
 
     /// The time of the present turn, for state machines; the wall clock is read anew.
     pub(crate) fn time(&self) -> Now {
-        Now { at: self.instant(), wall: wall_time() }
+        Now::precise(self.instant(), since_epoch())
     }
 
     /// Tells shards and router the time of the present turn.

@@ -91,6 +91,7 @@ impl World {
         number: u64,
     ) {
         let context = Context {
+            started: WallTime::EPOCH,
             view: &self.view,
             replica_state: ReplicaState::Serving,
             is_whole: &|_| false,
@@ -122,6 +123,7 @@ impl World {
         self.shard.store_mut().turn(self.now);
         while let Some((ticket, result)) = self.shard.store_mut().poll_ready() {
             let context = Context {
+                started: WallTime::EPOCH,
                 view: &self.view,
                 replica_state: ReplicaState::Serving,
                 is_whole: &|_| false,

@@ -353,7 +353,14 @@ impl Core {
         assert!(command.can_be_handed_over(words.len()), "it is about one key");
         let token = self.core.shards.token_key().token(words[command.key_of_part()]);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
-        let header = RequestHeader { command, protocol: Protocol::Resp3, token, level, writer: 0 };
+        let header = RequestHeader {
+            command,
+            protocol: Protocol::Resp3,
+            token,
+            level,
+            client: 0,
+            writer: 0,
+        };
         let has_room = self.core.has_room_for(self.core.shards.core_of(token));
         if has_room {
             assert!(

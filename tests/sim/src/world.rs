@@ -182,7 +182,8 @@ impl World {
         let millis = i64::try_from(self.now.as_nanos() / 1_000_000).expect("a run is short");
         let wall = WALL_START as i64 + millis + millis * it.clock_ppm / 1_000_000 + it.clock_ms;
         let at = scaled(self.now, MILLION + it.monotonic_ppm, MILLION);
-        Now { at, wall: WallTime::from_millis(wall.unsigned_abs()) }
+        let fraction = Duration::from_nanos(self.now.as_nanos() % 1_000_000);
+        Now::precise(at, Duration::from_millis(wall.unsigned_abs()) + fraction)
     }
 
     /// Runs the simulation for `time`.

@@ -18,7 +18,7 @@ use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
 use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
 use crate::hash::delta;
-use crate::model::{NodeId, Timestamp, Version};
+use crate::model::{NodeId, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::probe;
 use crate::time::{Now, WallTime};
@@ -47,6 +47,8 @@ pub(super) struct Computing {
     /// The record after the changes computed so far.
     record: Option<Archive>,
     has_changed: bool,
+    /// True when a deletion among them has found nothing to delete.
+    has_deleted_nothing: bool,
     /// The changes that have replaced the record, in order.
     writers: SmallVec<[OpId; 2]>,
     seen: Vec<Seen>,
@@ -159,10 +161,7 @@ impl Coordinator {
             Err(why) => return self.fail_round(now, id, why),
         };
         let round = self.rounds.get_mut(&id).expect("the round is open");
-        let first = self.clock.tick(now.wall);
-        let timestamp = Timestamp(first.timestamp.0 + round.ops.len() as u64 - 1);
-        self.clock.pass(timestamp);
-        let ballot = Version { timestamp, ..first };
+        let ballot = self.clock.tick_ballot(now.timestamp(), round.ops.len());
         round.quorum = quorum;
         if round.tries > 0 {
             self.stats.retries += 1;
@@ -179,7 +178,7 @@ impl Coordinator {
         let kind = match round.phase {
             Phase::Preparing => AskKind::Prepare,
             Phase::Accepting => AskKind::Accept,
-            Phase::Pausing | Phase::Computing | Phase::Ended => return,
+            Phase::Pausing | Phase::Computing | Phase::Confirming | Phase::Ended => return,
         };
         let mut targets = std::mem::take(&mut round.targets);
         let ask = Ask { request, epoch: targets.since(), kind };
@@ -329,6 +328,10 @@ impl Coordinator {
                 let proposed = round.proposed.clone().expect("the second phase proposes something");
                 self.send_round(now, id, proposed);
             }
+            Phase::Confirming => {
+                let progress = round.give_up_confirming();
+                self.on_round(now, id, progress);
+            }
             Phase::Computing | Phase::Ended => {}
         }
     }
@@ -341,7 +344,7 @@ impl Coordinator {
         match round.phase {
             Phase::Computing => round.is_moved = true,
             Phase::Pausing => {}
-            Phase::Preparing | Phase::Accepting => {
+            Phase::Preparing | Phase::Confirming | Phase::Accepting => {
                 round.start_over();
                 self.try_round(now, id);
             }
@@ -363,8 +366,17 @@ impl Coordinator {
         let record =
             if is_over { Some(expiry::tombstone(&round.common.key, round.ballot)) } else { record };
         let has_changed = is_over;
-        let computing =
-            Computing { round: id, left, record, has_changed, writers, seen, version, wall };
+        let computing = Computing {
+            round: id,
+            left,
+            record,
+            has_changed,
+            has_deleted_nothing: false,
+            writers,
+            seen,
+            version,
+            wall,
+        };
         self.compute_next(now, computing);
     }
 
@@ -405,6 +417,7 @@ impl Coordinator {
         // All changes of the round may have timed out in the meantime.
         let Some(round) = self.rounds.get(&computing.round) else { return };
         let ballot = round.ballot;
+        computing.has_deleted_nothing |= matches!(computed, Computed::KeepDeleted);
         if let Computed::Put(mut draft) = computed {
             assert_eq!(draft.mutation().key, &*round.common.key, "a change writes its own key");
             computing.put(op, &mut draft, ballot);
@@ -416,7 +429,16 @@ impl Coordinator {
     /// Ends the computation: proposes the result, unless all replicas that promised already have it.
     fn conclude(&mut self, now: Now, computing: Computing) {
         assert!(computing.left.is_empty(), "every change is made");
-        let Computing { round: id, record, has_changed, writers, seen, version, .. } = computing;
+        let Computing {
+            round: id,
+            record,
+            has_changed,
+            has_deleted_nothing,
+            writers,
+            seen,
+            version,
+            ..
+        } = computing;
         let round = self.rounds.get_mut(&id).expect("the round is open");
         for Seen { op, mut record, writer_count } in seen {
             if let Some(count) = writer_count {
@@ -436,6 +458,14 @@ impl Coordinator {
             return self.try_round(now, id);
         }
         if !has_changed && round.is_agreed() {
+            if has_deleted_nothing {
+                let record = record.unwrap_or_else(|| expiry::tombstone(&round.common.key, ballot));
+                let progress = round.confirm(record);
+                if matches!(progress, RoundProgress::Pending) {
+                    self.retries.add(now.at + AGAIN, id);
+                }
+                return self.on_round(now, id, progress);
+            }
             round.phase = Phase::Ended;
             round.ballot = version;
             return self.end_round(now, id);
@@ -514,8 +544,8 @@ impl Coordinator {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         round.ops.retain(|it| *it != op);
         // The proposal of the round includes this change, and may be tried again.
-        let goes_on =
-            !round.ops.is_empty() && matches!(round.phase, Phase::Computing | Phase::Accepting);
+        let goes_on = !round.ops.is_empty()
+            && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
         let may_be_done = (round.may_be_done() || goes_on) && !matches!(kind, ChangeKind::Read);
         let why = round.targets.timed_out(round.quorum);
         let is_over = round.ops.is_empty();

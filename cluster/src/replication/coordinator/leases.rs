@@ -286,7 +286,9 @@ impl Coordinator {
             }
             _ => return None,
         };
-        (respects && present == attempt).then(|| targets.status(node))
+        // A holder with a newer record does not read the older one under its lease either.
+        let as_yes = |status| if status == Status::Superseded { Status::Yes } else { status };
+        (respects && present == attempt).then(|| targets.status(node).map(as_yes))
     }
 }
 

@@ -15,7 +15,7 @@
 //! - Every operation ends exactly once, at its deadline at the latest.
 //! - While a change of a key is under way, other requests for the key at this coordinator wait
 //!   behind it, in order. Plain writes and reads of one key do not wait for each other: they travel
-//!   in order.
+//!   in order, and `pipelines` keeps that order when a write is retried.
 //! - Operations under way are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
 //! - An operation is forgotten when it is decided. Later answers from its replicas are handled
 //!   apart: see [`Unconfirmed`] for writes, and `settle` for reads.
@@ -25,6 +25,7 @@ mod clocks;
 mod feeding;
 mod leases;
 mod ops;
+mod pipelines;
 mod plain;
 mod retries;
 mod settle;
@@ -43,12 +44,13 @@ use self::clocks::Clocks;
 pub use self::feeding::LogSlice;
 use self::leases::Leases;
 use self::ops::{Entry, Ops, Waiting};
+use self::pipelines::Pipelines;
 use self::retries::Retries;
 use self::settle::LateReads;
 use self::skew::Skew;
 use super::account::Account;
 use super::catch_up::{CatchUp, Missed};
-use super::op::{Common, Level, OpId, Outcome, Status, Targets, Why, Work};
+use super::op::{ClientId, Common, Level, OpId, Outcome, Status, Targets, Why, Work};
 use super::quorum::{Quorum, Quorums, Rule};
 use super::read::Leasing;
 use super::round::Round;
@@ -194,6 +196,7 @@ pub struct Coordinator {
     rounds: BTreeMap<OpId, Round>,
     /// Keys with a change under way: the round, and the operations that wait behind it.
     keys: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
+    pipelines: Pipelines,
     retries: Retries,
     /// Computations that wait for the driver, by the change that it was asked for.
     computing: BTreeMap<OpId, Computing>,
@@ -223,6 +226,7 @@ impl Coordinator {
             unconfirmed: Unconfirmed::default(),
             rounds: BTreeMap::new(),
             keys: BTreeMap::new(),
+            pipelines: Pipelines::default(),
             retries: Retries::default(),
             computing: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -324,7 +328,18 @@ impl Coordinator {
     }
 
     /// Starts a client's operation on one key.
-    pub fn begin(&mut self, now: Now, token: Token, key: &[u8], level: Level, work: Work) -> OpId {
+    ///
+    /// To keep a client's order, the driver starts no change and no linearizable write while a plain write
+    /// of the same client and key is in flight: that write may still be retried with a larger version.
+    pub fn begin(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        token: Token,
+        key: &[u8],
+        level: Level,
+        work: Work,
+    ) -> OpId {
         self.assert_drained();
         let id = self.ops.add();
         self.skew.mark(id, now.at);
@@ -346,7 +361,7 @@ impl Coordinator {
             return id;
         }
         let charge = Some(self.account.charge(bytes));
-        let common = Common { token, key: Rc::from(key), level, until, charge };
+        let common = Common { token, key: Rc::from(key), client, level, until, charge };
         let waiting = match work {
             Work::Read => Waiting::Read,
             Work::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
@@ -495,9 +510,7 @@ impl Coordinator {
             self.on_round_answer(now, id, attempt, from, reply, mutation);
         } else {
             match self.ops.get(id) {
-                Some(Entry::Write(write)) if write.attempt == attempt => {
-                    self.on_write_answer(now, id, from, reply);
-                }
+                Some(Entry::Write(_)) => self.on_write_answer(now, from, reply, mutation),
                 Some(Entry::Read(read)) if read.attempt == attempt => {
                     self.on_read_answer(now, id, from, reply, mutation);
                 }
@@ -599,6 +612,7 @@ impl Coordinator {
             self.ops.count() > 0 || self.account.bytes() == 0,
             "an idle coordinator holds no bytes"
         );
+        assert!(self.pipelines.count() <= self.ops.count(), "a pipeline has a write in flight");
         assert!(self.next_sequence > 0);
         #[cfg(debug_assertions)]
         self.assert_rounds();

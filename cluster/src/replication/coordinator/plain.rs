@@ -10,10 +10,9 @@ use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
-use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, leases, request_of, status_of};
+use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, leases, op_of, request_of, status_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
-use crate::probe;
 use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
@@ -21,7 +20,9 @@ use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
 impl Coordinator {
     pub(super) fn start_read(&mut self, now: Now, id: OpId, common: Common) {
         let Some(mut read) = self.new_read(id, common) else { return };
-        if self.config.has_read_leases && read.common.level == Level::Linearizable {
+        read.is_blocked = self.pipelines.add_read(&read.common, id);
+        let is_linearizable = read.common.level == Level::Linearizable;
+        if self.config.has_read_leases && is_linearizable && !read.is_blocked {
             self.use_lease(now, &mut read);
         }
         self.send_read(now, id, read);
@@ -59,55 +60,77 @@ impl Coordinator {
         if let Some(why) = self.clock_trouble(now) {
             return self.done(id, Outcome::NotApplied(why));
         }
-        let version = self.clock.tick(now.wall);
+        let version = self.clock.tick_plain(now.timestamp());
         let mut write = QuorumWrite::new(common, targets, quorum, draft, version);
+        write.is_blocked = self.pipelines.add_write(&write.common, id);
         let proposed = write.proposed();
         self.ops.put(id, Entry::Write(write));
         self.send(now, id, proposed);
     }
 
-    pub(super) fn on_write_answer(&mut self, now: Now, id: OpId, from: NodeId, reply: Reply) {
-        let (status, replaced) = match reply.kind {
-            ReplyKind::Written { replaced } => (Status::Yes, replaced),
-            ReplyKind::Outbid { by } => (self.outbid(now, by.into()), false),
-            ReplyKind::Refused { reason, .. } => (status_of(reason), false),
+    /// Handles a reply to any attempt of a write. `newer` is the record for which the replica has discarded it.
+    pub(super) fn on_write_answer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        newer: Option<&Mutation<'_>>,
+    ) {
+        let (id, attempt) = op_of(reply.request);
+        let newer = newer.map(|record| record.version);
+        let (status, replaced) = match (reply.kind, newer) {
+            (ReplyKind::Written { replaced }, None) => (Status::Yes, replaced),
+            (ReplyKind::Written { .. }, Some(newer)) => match self.outbid(now, newer) {
+                Status::Outbid => (Status::Superseded, false),
+                too_far_ahead => (too_far_ahead, false),
+            },
+            (ReplyKind::Outbid { by }, _) => (self.outbid(now, by.into()), false),
+            (ReplyKind::Refused { reason, .. }, _) => (status_of(reason), false),
             _ => return,
         };
         let Some(Entry::Write(write)) = self.ops.get(id) else { return };
-        let progress = write.on_answer(from, status, replaced);
+        let newer = newer.unwrap_or(Version::ZERO);
+        let progress = match (status, write.attempt == attempt) {
+            (Status::Superseded, true) => write.on_superseded(from, newer),
+            (_, true) => write.on_answer(from, status, replaced),
+            (Status::Yes | Status::Superseded, false) => {
+                return write.on_earlier_reply(attempt, from, newer);
+            }
+            (_, false) => return,
+        };
         if matches!(status, Status::Again(_)) {
             self.retries.add(now.at + AGAIN, id);
         }
         self.on_writing(now, id, progress);
     }
 
-    pub(super) fn on_writing(&mut self, now: Now, id: OpId, progress: WriteProgress) {
+    pub(super) fn on_writing(&mut self, now: Now, mut id: OpId, mut progress: WriteProgress) {
+        // A loop, since the end of one write may decide the whole pipeline behind it.
+        while let WriteProgress::Decided(outcome) = progress {
+            let common = self.end_write(now, id, outcome);
+            let Some(next) = self.advance_pipeline(now, &common, id) else { return };
+            (id, progress) = next;
+        }
         match progress {
-            WriteProgress::Pending => {}
-            WriteProgress::Decided(outcome) => self.end_write(now, id, outcome),
-            WriteProgress::Outbid => {
-                self.stats.retries += 1;
-                probe!(true, "write made again");
-                let version = self.clock.tick(now.wall);
-                let Some(Entry::Write(write)) = self.ops.get(id) else { return };
-                write.retry(version);
-                let proposed = write.proposed();
-                self.send(now, id, proposed);
-            }
+            WriteProgress::Pending | WriteProgress::Decided(_) => {}
+            WriteProgress::Contended => self.retries.add(now.at + AGAIN, id),
+            WriteProgress::Outbid => self.retry_pipeline(now, id),
         }
     }
 
-    /// Ends a write. One that was not applied is not logged, so no peer gets it later.
-    fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) {
+    /// Ends a write. Only one that a replica has confirmed is logged for catch-up: replaying any other would
+    /// make it appear after a deletion that found it on no replica.
+    fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
         let Some(Entry::Write(mut write)) = self.ops.take(id) else {
             unreachable!("the operation is a write")
         };
-        if !matches!(outcome, Outcome::NotApplied(_)) {
+        if write.targets.yes() > 0 {
             let sequence = self.log(write.proposed());
             let request = request_of(id, write.attempt);
             self.settle(now, &write.targets, request, sequence, write.common.until);
         }
         self.report(id, outcome);
+        write.common
     }
 
     pub(super) fn on_read_answer(

@@ -80,7 +80,7 @@ impl Coordinator {
     ) {
         for (node, status) in &targets.nodes {
             let missed = match status {
-                Status::Yes => None,
+                Status::Yes | Status::Superseded => None,
                 Status::Asked if until > now.at => {
                     self.unconfirmed.expect(*node, request, sequence, until)
                 }

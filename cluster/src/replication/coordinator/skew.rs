@@ -176,7 +176,7 @@ mod tests {
     /// A time at a node whose wall clock is `ahead_ms` ahead.
     fn now(at_ms: u64, ahead_ms: u64) -> Now {
         let at = Instant::ZERO + Duration::from_millis(at_ms);
-        Now { at, wall: WallTime::from_millis(1_000_000_000 + at_ms + ahead_ms) }
+        Now::new(at, WallTime::from_millis(1_000_000_000 + at_ms + ahead_ms))
     }
 
     /// Sends and answers a request, with `way_ms` of travel each way.

@@ -1,8 +1,7 @@
 //! A coordinator's part in changes of the cluster: reachable members, and the placement of copies.
 //!
-//! An operation continues across a change of the topology. An answer counts while its sender is a
-//! replica of the key. An agreed change begins anew where the replicas have changed: see
-//! [`Round`](super::super::round).
+//! An operation continues across a change of the topology. Where the replicas of its key have changed,
+//! all of them are asked again: see also [`Round`](super::super::round).
 
 use std::rc::Rc;
 
@@ -115,7 +114,7 @@ impl Coordinator {
     }
 
     /// Asks the replicas of a read or a write that were not asked yet, or that want to be asked again.
-    fn ask_again(&mut self, now: Now, id: OpId) {
+    pub(super) fn ask_again(&mut self, now: Now, id: OpId) {
         let Some(view) = self.view.clone() else { return };
         let rule = self.rule();
         let mutation = match self.ops.get(id) {
@@ -151,6 +150,8 @@ impl Coordinator {
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
         if self.rounds.contains_key(&id) {
             self.retry_round(now, id);
+        } else if matches!(self.ops.look(id), Some(Entry::Write(write)) if write.is_contended()) {
+            self.retry_pipeline(now, id);
         } else {
             self.ask_again(now, id);
         }

@@ -40,6 +40,7 @@ impl Acceptor {
         let token = self.view.placement.token(mutation.key);
         let wall = WallTime::from_millis(10_000);
         let context = Context {
+            started: WallTime::EPOCH,
             view: &self.view,
             replica_state: ReplicaState::Serving,
             is_whole: &|_| false,

@@ -122,6 +122,7 @@ fn abandoned_promise_does_not_block_repair() {
     let newer = mutation::encode(&newer);
     let topology = cluster.nodes[&NodeId(3)].coordinator.view().unwrap().clone();
     let context = Context {
+        started: crate::WallTime::EPOCH,
         view: &topology,
         replica_state: ReplicaState::Serving,
         is_whole: &|_| false,

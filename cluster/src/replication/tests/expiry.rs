@@ -159,7 +159,7 @@ fn change_of_expired_key_deletes_it_everywhere() {
     cluster.ahead_ms.insert(NodeId(1), 300);
     write(&mut cluster, 2, Duration::from_secs(1), Level::All);
     cluster.wait(Duration::from_millis(800));
-    cluster.keeps = true;
+    cluster.computed = Some(Computed::Keep);
     let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.ends[&change]));

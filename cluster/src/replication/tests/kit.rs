@@ -104,10 +104,12 @@ pub(super) struct Cluster {
     pub(super) down: BTreeSet<NodeId>,
     /// True while no replica accepts proposals.
     pub(super) is_frozen: bool,
-    /// True when changes keep the record as it is.
-    pub(super) keeps: bool,
+    /// The result of changes, unless they add one to a number.
+    pub(super) computed: Option<Computed>,
     /// Age of the messages that arrive, in milliseconds.
     pub(super) backlog_ms: u64,
+    /// The client of the next operations.
+    pub(super) client: ClientId,
     pub(super) now: Instant,
     /// Distance of each node's clock ahead of the true time, in milliseconds.
     pub(super) ahead_ms: BTreeMap<NodeId, i64>,
@@ -124,7 +126,7 @@ impl Cluster {
             let mut coordinator = Coordinator::new(CONFIG, clock, u64::from(number));
             let view =
                 View::new(Arc::clone(&topology), Arc::clone(&placement), Some(NodeId(number)));
-            coordinator.on_view(Now { at: Instant::ZERO, wall: WallTime::EPOCH }, view);
+            coordinator.on_view(Now::new(Instant::ZERO, WallTime::EPOCH), view);
             let replica = Replica::new(Version::ZERO);
             (NodeId(number), Node { coordinator, replica, store: Store::default(), log: vec![] })
         };
@@ -133,8 +135,9 @@ impl Cluster {
             wire: VecDeque::new(),
             down: BTreeSet::new(),
             is_frozen: false,
-            keeps: false,
+            computed: None,
             backlog_ms: 0,
+            client: ClientId(0),
             now: Instant::ZERO,
             ahead_ms: BTreeMap::new(),
             ends: BTreeMap::new(),
@@ -156,7 +159,7 @@ impl Cluster {
     pub(super) fn now(&self, at: NodeId) -> Now {
         let ahead = self.ahead_ms.get(&at).copied().unwrap_or(0);
         let millis = self.wall().as_millis().checked_add_signed(ahead).unwrap();
-        Now { at: self.now, wall: WallTime::from_millis(millis) }
+        Now::new(self.now, WallTime::from_millis(millis))
     }
 
     pub(super) fn begin(
@@ -169,7 +172,7 @@ impl Cluster {
         let at = NodeId(at);
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
-        let op = coordinator.begin(now, Slot::of(key).first(), key, level, work);
+        let op = coordinator.begin(now, self.client, Slot::of(key).first(), key, level, work);
         self.keys.insert((at, op), key.to_vec());
         self.drain(at);
         (at, op)
@@ -202,7 +205,7 @@ impl Cluster {
                     let value = Some((number + 1).to_string().into_bytes());
                     let put = Draft::new(&self.keys[&(at, op)], value.as_deref(), None);
                     let put = Computed::Put(put);
-                    let computed = if self.keeps { Computed::Keep } else { put };
+                    let computed = self.computed.clone().unwrap_or(put);
                     node.coordinator.computed(now, op, computed);
                 }
                 CoordinatorOutput::Log { sequence, mutation } => {
@@ -252,7 +255,13 @@ impl Cluster {
         let view = node.coordinator.view().unwrap().clone();
         let is_frozen = self.is_frozen && ask.kind == AskKind::Accept;
         let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
-        let context = Context { view: &view, replica_state, is_whole: &|_| false, wall: now.wall };
+        let context = Context {
+            started: WallTime::EPOCH,
+            view: &view,
+            replica_state,
+            is_whole: &|_| false,
+            wall: now.wall,
+        };
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));

@@ -98,9 +98,10 @@ fn lease_ends_by_either_clock() {
     let key = key_of(1);
     for (monotonic, wall) in [(ms(0), ms(300)), (ms(300), ms(0))] {
         let mut script = holder(&key);
-        let now = Now { at: script.now + monotonic, wall: script.now().wall + wall };
+        let now = Now::new(script.now + monotonic, script.now().wall + wall);
         script.coordinator.begin(
             now,
+            ClientId(0),
             Slot::of(&key).first(),
             &key,
             Level::Linearizable,
@@ -119,12 +120,19 @@ fn suspended_holder_takes_no_old_grant() {
     script.view(topology(3, 3));
     script.begin(&key, Level::Linearizable, Work::Read);
     script.reply(1, found(), None);
-    let now = Now { wall: script.now().wall + ms(400), ..script.now() };
+    let now = Now::new(script.now, script.now().wall + ms(400));
     let lease = Some(Lease { holder: NodeId(1), left_ms: 500 });
     let reply = Reply { request: script.last().1.request, kind: found(), lease };
     script.coordinator.on_answer(now, NodeId(2), reply, None);
     script.drain();
-    script.coordinator.begin(now, Slot::of(&key).first(), &key, Level::Linearizable, Work::Read);
+    script.coordinator.begin(
+        now,
+        ClientId(0),
+        Slot::of(&key).first(),
+        &key,
+        Level::Linearizable,
+        Work::Read,
+    );
     script.drain();
     assert_eq!(script.last().0.len(), 3);
 }

@@ -7,6 +7,7 @@ mod epochs;
 mod expiry;
 mod kit;
 mod leases;
+mod ordering;
 mod reach;
 mod replica;
 mod rounds;

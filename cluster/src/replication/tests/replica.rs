@@ -48,6 +48,7 @@ impl One {
 
     fn handle(&mut self, ask: Ask, mutation: &Mutation<'_>) -> Result<Answer, Busy> {
         let context = Context {
+            started: WallTime::EPOCH,
             view: &self.view,
             replica_state: self.replica_state,
             is_whole: &|_| false,

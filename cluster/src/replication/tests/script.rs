@@ -87,7 +87,7 @@ impl Script {
 
     pub(super) fn now(&self) -> Now {
         let wall = WallTime::from_millis(1_000_000 + self.now.as_nanos() / 1_000_000);
-        Now { at: self.now, wall }
+        Now::new(self.now, wall)
     }
 
     pub(super) fn view(&mut self, topology: Topology) {
@@ -116,7 +116,7 @@ impl Script {
 
     pub(super) fn begin(&mut self, key: &[u8], level: Level, work: Work) -> OpId {
         let now = self.now();
-        let op = self.coordinator.begin(now, Slot::of(key).first(), key, level, work);
+        let op = self.coordinator.begin(now, ClientId(0), Slot::of(key).first(), key, level, work);
         let letter = LETTERS[self.letters.len() % LETTERS.len()];
         self.letters.insert(op, (key.to_vec(), letter));
         self.drain();

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use gridkv_cluster::replication::Why;
+use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, OnceRefusal};
 
@@ -53,9 +54,10 @@ impl fmt::Display for Failure {
             Self::CoreStopped | Self::Store(Error::CoreStopped { .. }) => {
                 f.write_str("ERR the core that owns the key has stopped")
             }
-            Self::Store(Error::OutOfMemory { .. }) => {
-                f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
-            }
+            Self::Store(
+                Error::OutOfMemory { .. }
+                | Error::NotApplied { why: Why::Refused(Reason::OutOfMemory) },
+            ) => f.write_str("OOM command not allowed when used memory > 'maxmemory'."),
             Self::Store(Error::WrongType) => {
                 f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
             }

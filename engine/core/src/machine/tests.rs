@@ -20,7 +20,7 @@ use crate::shard::dry_run::{DryRun, Effect};
 use crate::views::ViewOptions;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
-const NOW: Now = Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) };
+const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
 
 fn token_key() -> TokenKey {
     TokenKey::new([1; TokenKey::BYTES])
@@ -103,6 +103,7 @@ impl Pair {
             protocol: Protocol::Resp2,
             token,
             level: Level::One,
+            client: 0,
             writer: 0,
         };
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());

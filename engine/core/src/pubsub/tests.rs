@@ -202,7 +202,7 @@ fn value_that_was_read_is_invalidated_at_expiry() {
     let at = WallTime::from_millis;
     [20, 10, 30].into_iter().for_each(|millis| router.changed().expire_at(b"k", at(millis)));
     assert!(!router.has_work(at(9)) && router.has_work(at(10)));
-    router.collect(Now { at: Instant::ZERO, wall: at(10) });
+    router.collect(Now::new(Instant::ZERO, at(10)));
     assert!(
         Entry::all(&posted(&mut router)[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }])
     );

@@ -15,12 +15,12 @@
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::replication::{Archive, Computed, Level, OpId, Outcome, Why, Work};
+use gridkv_cluster::replication::{Archive, ClientId, Computed, Level, OpId, Outcome, Why, Work};
 use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
-use super::forwarding::Route;
+use super::forwarding::{Local, Route};
 use super::traces::Part as Traced;
 use super::{Ended, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
@@ -79,6 +79,18 @@ pub(super) struct Pending {
     level: Level,
 }
 
+impl Pending {
+    fn local(&self) -> Local {
+        if self.runner.is_for_others() {
+            Local::Forwarded
+        } else if self.step == Step::Write && self.level != Level::Linearizable {
+            Local::PlainWrite
+        } else {
+            Local::Other
+        }
+    }
+}
+
 impl Incoming {
     /// A part of a request of a client, of this core or another.
     pub(crate) fn request(request: Request, level: Level) -> Self {
@@ -112,6 +124,22 @@ impl Runner {
             Self::Request { request, .. } => request.token,
             Self::Job(job) => job.token().expect("a replicated job has a key"),
         }
+    }
+
+    /// The source whose operations on a key keep their order. Calls of the API have no connection: those of one
+    /// level count as one source, which covers a batch.
+    fn client(&self) -> ClientId {
+        let level = match self {
+            Self::Request { request, .. } => return ClientId(request.client),
+            Self::Job(job) => job.level(),
+        };
+        ClientId(match level {
+            Level::One => u64::MAX,
+            Level::Quorum => u64::MAX - 1,
+            Level::All => u64::MAX - 2,
+            Level::Linearizable => u64::MAX - 3,
+            Level::Count(count) => u64::MAX - 4 - u64::from(count),
+        })
     }
 
     pub(super) fn reply_to(&self) -> Option<ReplyTo> {
@@ -189,7 +217,7 @@ impl Replication {
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = runner.run(shards, DryRun::unknown(version));
         let step = match (&effect, runner.access()) {
-            (Effect::Nothing, _) => {
+            (Effect::Nothing | Effect::DeletedNothing, _) => {
                 // Requests for the key that already wait come first.
                 if !runner.is_for_others() && self.forwarding.must_wait(token, Route::Stays, None) {
                     self.forwarding.wait(token, Incoming { runner, level, stays });
@@ -212,9 +240,12 @@ impl Replication {
             .and_then(|(to, route)| Some((to, route, self.encode_command(now, &runner, route)?)));
         let route = handed.as_ref().map_or(Route::Stays, |(_, route, _)| *route);
         let to = handed.as_ref().map(|(to, ..)| to.node);
+        let needs_consensus =
+            step == Step::Change || level == Level::Linearizable && step == Step::Write;
         // The node that has handed them over keeps the order of its commands.
         let must_wait = match route {
             Route::Stays if is_for_others => !stays && self.forwarding.must_others_wait(token),
+            Route::Stays if needs_consensus && self.forwarding.has_plain_writes(token) => true,
             _ => self.forwarding.must_wait(token, route, to),
         };
         if must_wait {
@@ -223,7 +254,6 @@ impl Replication {
         if let Some((to, route, entry)) = handed {
             return self.hand_over(now, to, route, runner, entry);
         }
-        self.forwarding.begin_here(token, is_for_others);
         let work = match effect {
             Effect::Wrote(draft) => Work::Write(draft),
             _ if step == Step::Change => Work::Change,
@@ -235,12 +265,14 @@ impl Replication {
 
     fn begin_op(&mut self, now: Now, shards: &Shards, pending: Pending, work: Work) {
         let (key, token) = (pending.runner.key(), pending.runner.token());
+        self.forwarding.begin_here(token, pending.local());
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // It was requested before the node was a member.
             let error = Error::NotApplied { why: Why::NoCluster };
-            return self.end(pending.runner, Err(error), Version::ZERO);
+            return self.end(pending, Err(error), Version::ZERO);
         }
-        let op = self.coordinator.begin(now, token, key, pending.level, work);
+        let op =
+            self.coordinator.begin(now, pending.runner.client(), token, key, pending.level, work);
         self.traces.begin(now.at, Traced::Whole(op), pending.runner.name(), key);
         let before = self.pending.insert(op, pending);
         assert!(before.is_none(), "an operation is begun once");
@@ -264,7 +296,7 @@ impl Replication {
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = pending.runner.run(shards, DryRun::known(record, version));
         assert!(!matches!(effect, Effect::Wrote(_)), "a read command does not write");
-        self.end(pending.runner, Ok(()), found);
+        self.end(pending, Ok(()), found);
     }
 
     /// Called when the coordinator needs the result of a change of a record.
@@ -284,6 +316,7 @@ impl Replication {
                 match pending.runner.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
+                    Effect::DeletedNothing => Computed::KeepDeleted,
                     Effect::WantsRecord => unreachable!("the dry run has its record"),
                 }
             }
@@ -308,14 +341,14 @@ impl Replication {
             Outcome::NotApplied(why) => (Err(Error::NotApplied { why }), Version::ZERO),
             Outcome::Unknown(why) => (Err(Error::Unknown { why }), Version::ZERO),
         };
-        self.end(pending.runner, result, version);
+        self.end(pending, result, version);
     }
 
     /// Ends work that was begun here: answers the client, and continues with requests that have
     /// waited for it.
-    fn end(&mut self, runner: Runner, result: Result<(), Error>, version: Version) {
-        let waiting = self.forwarding.end_here(runner.token(), runner.is_for_others());
-        self.finish(runner, result, version);
+    fn end(&mut self, pending: Pending, result: Result<(), Error>, version: Version) {
+        let waiting = self.forwarding.end_here(pending.runner.token(), pending.local());
+        self.finish(pending.runner, result, version);
         self.ask_first(waiting);
     }
 

@@ -73,11 +73,24 @@ pub(super) enum Route {
     GoesOn,
 }
 
+/// The kind of a command that this core's coordinator runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Local {
+    /// A write without consensus. It may be retried with a larger version, so no change may overtake it.
+    PlainWrite,
+    /// Any other command of this node's clients.
+    Other,
+    /// A command that another node has forwarded.
+    Forwarded,
+}
+
 /// The numbers of unfinished commands for one token.
 #[derive(Default)]
 struct KeyQueue {
     /// Run by this core's coordinator for clients of this node.
     here: u32,
+    /// The plain writes among them.
+    plain_writes: u32,
     /// Run by this core's coordinator for clients of other nodes.
     here_for_others: u32,
     /// Handed to another node.
@@ -168,15 +181,22 @@ impl Forwarding {
     }
 
     /// Counts a command that begins here.
-    pub(super) fn begin_here(&mut self, token: Token, is_for_others: bool) {
-        *self.queues.entry(token).or_default().count_here(is_for_others) += 1;
+    pub(super) fn begin_here(&mut self, token: Token, local: Local) {
+        let queue = self.queues.entry(token).or_default();
+        *queue.count_here(local) += 1;
+        queue.plain_writes += u32::from(local == Local::PlainWrite);
+    }
+
+    pub(super) fn has_plain_writes(&self, token: Token) -> bool {
+        self.queues.get(&token).is_some_and(|queue| queue.plain_writes > 0)
     }
 
     /// Counts a command that has ended here. Returns the commands that have waited for it.
     #[must_use]
-    pub(super) fn end_here(&mut self, token: Token, is_for_others: bool) -> VecDeque<Incoming> {
+    pub(super) fn end_here(&mut self, token: Token, local: Local) -> VecDeque<Incoming> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        let count = queue.count_here(is_for_others);
+        queue.plain_writes -= u32::from(local == Local::PlainWrite);
+        let count = queue.count_here(local);
         assert!(*count > 0, "a local command was begun");
         *count -= 1;
         self.end(token)
@@ -205,8 +225,8 @@ impl Forwarding {
 }
 
 impl KeyQueue {
-    const fn count_here(&mut self, is_for_others: bool) -> &mut u32 {
-        if is_for_others { &mut self.here_for_others } else { &mut self.here }
+    fn count_here(&mut self, local: Local) -> &mut u32 {
+        if local == Local::Forwarded { &mut self.here_for_others } else { &mut self.here }
     }
 }
 
@@ -335,8 +355,14 @@ impl Replication {
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
-            let header =
-                RequestHeader { command, protocol, token, level: Level::Linearizable, writer: 0 };
+            let header = RequestHeader {
+                command,
+                protocol,
+                token,
+                level: Level::Linearizable,
+                client: 0,
+                writer: 0,
+            };
             let request = Request::new(&self.waiting, reply_to, header, arguments);
             self.incoming.push_back(Incoming::handed(request, is_relayed));
         }

@@ -46,8 +46,7 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::replication::{
-    Archive, Config, Context, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState,
-    View,
+    Archive, Config, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState, View,
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
@@ -135,6 +134,8 @@ pub struct Replication {
     /// because the node stood still.
     last_at: Instant,
     refuses_until: Instant,
+    /// The time of the first state of the cluster.
+    started_at: Option<Instant>,
     is_draining: bool,
     /// Whether other threads may read the copies here.
     is_sharing: bool,
@@ -193,6 +194,7 @@ impl Replication {
             watermarks: Watermarks::default(),
             last_at: Instant::ZERO,
             refuses_until: Instant::ZERO,
+            started_at: None,
             is_draining: false,
             is_sharing: false,
             is_new_until: None,
@@ -263,7 +265,7 @@ impl Replication {
 
     /// A version for a write of the node itself.
     pub fn tick(&mut self, now: Now) -> Version {
-        self.coordinator.clock_mut().tick(now.wall)
+        self.coordinator.clock_mut().tick_at(now.timestamp())
     }
 
     /// Makes all later writes newer than `cut`.
@@ -358,6 +360,7 @@ impl Replication {
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
         shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
         self.state = Some(state);
+        self.started_at.get_or_insert(now.at);
         shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);
         self.clear_through(now, shards, cleared);
@@ -485,8 +488,7 @@ impl Replication {
         }
         let Some(view) = self.coordinator.view().cloned() else { return false };
         let is_whole = |token| self.anti_entropy.is_whole(token);
-        let replica_state = self.replica_state();
-        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
+        let context = self.context(now, &view, &is_whole);
         let shard = shards.by_index(wait.shard);
         let before = shard.waiting_bytes();
         let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);

@@ -1,8 +1,8 @@
 //! The way of a coordinator's request to this core's replicas, and of their answer back.
 
-use gridkv_cluster::replication::Context;
+use gridkv_cluster::replication::{Context, ReplicaState, View};
 use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
-use gridkv_cluster::{Mutation, NodeId, Now, Token};
+use gridkv_cluster::{Mutation, NodeId, Now, Token, WallTime};
 use gridkv_storage::replicated::Answer;
 
 use super::traces::Part as Traced;
@@ -30,6 +30,23 @@ impl Replication {
         false
     }
 
+    /// The surroundings of this core's replicas.
+    #[inline]
+    pub(super) fn context<'a>(
+        &self,
+        now: Now,
+        view: &'a View,
+        is_whole: &'a dyn Fn(Token) -> bool,
+    ) -> Context<'a> {
+        let replica_state = self.replica_state();
+        // Derived from the monotonic clock, so that it follows steps of the wall clock.
+        let started = match replica_state {
+            ReplicaState::Serving => WallTime::EPOCH,
+            _ => now.wall - now.at.saturating_since(self.started_at.unwrap_or(now.at)),
+        };
+        Context { view, replica_state, is_whole, wall: now.wall, started }
+    }
+
     /// Passes a message to one of this core's replicas.
     pub(super) fn ask_replica(
         &mut self,
@@ -49,8 +66,7 @@ impl Replication {
         }
         let Some(view) = self.coordinator.view().cloned() else { return };
         let is_whole = |token| self.anti_entropy.is_whole(token);
-        let replica_state = self.replica_state();
-        let context = Context { view: &view, replica_state, is_whole: &is_whole, wall: now.wall };
+        let context = self.context(now, &view, &is_whole);
         let shard = shards.of(token);
         let before = shard.waiting_bytes();
         shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);

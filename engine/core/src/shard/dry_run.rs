@@ -19,6 +19,8 @@ use crate::error::Error;
 pub(crate) enum Effect {
     /// None, except perhaps a read of the known record.
     Nothing,
+    /// None, since what it would delete does not exist.
+    DeletedNothing,
     /// It needs the record, and has to be run again.
     WantsRecord,
     /// It has written this.
@@ -156,6 +158,16 @@ impl Shard {
             now: self.now,
         };
         Ok(record.map(|record| showing.show(key, record)))
+    }
+
+    /// Notes that a deletion has found nothing. In a cluster, it must still win over writes that it did not see.
+    #[cold]
+    pub(super) fn note_nothing_deleted(&mut self) {
+        if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
+            && matches!(dry_run.effect, Effect::Nothing)
+        {
+            dry_run.effect = Effect::DeletedNothing;
+        }
     }
 
     pub(crate) fn is_dry_run(&self) -> bool {

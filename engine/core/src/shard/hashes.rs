@@ -153,8 +153,12 @@ impl Shard {
         let record = self.look(key)?;
         let (fields, expires_at) = (fields_of(record)?, record.and_then(|it| it.expires_at));
         Edit::normalize(edits);
+        let deletes = edits.iter().any(|edit| matches!(edit, Edit::Remove(_)));
         edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
         if edits.is_empty() {
+            if deletes {
+                self.note_nothing_deleted();
+            }
             return Ok(0);
         }
         let (before, after) =

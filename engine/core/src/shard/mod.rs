@@ -514,9 +514,7 @@ impl Shard {
     pub fn take(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let key = self.own(key)?;
         let value = self.read(key)?.map(|record| record.value.to_vec());
-        if value.is_some() {
-            self.remove(key)?;
-        }
+        self.remove(key)?;
         Ok(value)
     }
 

@@ -132,6 +132,7 @@ impl Shard {
     #[inline]
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if !self.has(key)? {
+            self.note_nothing_deleted();
             return Ok(false);
         }
         self.apply(key.token, deletion(key))

@@ -138,6 +138,7 @@ impl Session {
             protocol: self.client.protocol,
             token,
             level: self.client.level,
+            client: self.client.id,
             writer,
         }
     }

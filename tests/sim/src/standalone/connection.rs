@@ -82,6 +82,7 @@ impl Connection {
                 protocol: PROTOCOL,
                 token: crate::token_of(words[1]),
                 level: Level::Quorum,
+                client: 0,
                 writer: 0,
             };
             self.send(|node, slot, out| {

@@ -125,7 +125,7 @@ impl Node {
             disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
             letters: Vec::new(),
             sockets: Vec::new(),
-            now: Now { at: Instant::ZERO, wall: WallTime::from_millis(1_700_000_000_000) },
+            now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
             turn_count: 0,
             mail_count: 0,
             answered_at: 0,

@@ -1,0 +1,190 @@
+//! Real-time order of plain writes, the order within a pipeline, and deletions that find nothing.
+
+use std::time::Duration;
+
+use super::kit::{Cluster, End, Sent, is_acknowledged, text};
+use super::*;
+use crate::mutation::Draft;
+use crate::wire::message::Reason;
+
+const KEY: &[u8] = b"k";
+
+fn set(value: &str) -> Work {
+    Work::Write(Draft::new(KEY, Some(value.as_bytes()), None))
+}
+
+fn replicas(cluster: &Cluster) -> Vec<u16> {
+    let placement = &cluster.nodes[&NodeId(1)].coordinator.view().unwrap().placement;
+    placement.replicas(placement.token(KEY)).iter().map(|node| node.0).collect()
+}
+
+/// Five nodes, of which one with a fast clock has just written "old". Returns also a node that has not seen it.
+fn after_write_with_fast_clock() -> (Cluster, u16) {
+    let mut cluster = Cluster::new(5);
+    let replicas = replicas(&cluster);
+    cluster.ahead_ms.insert(NodeId(replicas[0]), 400);
+    let old = cluster.begin(replicas[0], KEY, Level::Quorum, set("old"));
+    while cluster.deliver_one() {}
+    assert!(is_acknowledged(&cluster.ends[&old]));
+    (cluster, (1..=5).find(|node| !replicas.contains(node)).unwrap())
+}
+
+fn retry_count(cluster: &Cluster) -> u64 {
+    cluster.nodes.values().map(|node| node.coordinator.stats().retries).sum()
+}
+
+#[test]
+fn later_write_wins_despite_a_slower_clock() {
+    for level in [Level::One, Level::Quorum, Level::Count(2), Level::All] {
+        let (mut cluster, other) = after_write_with_fast_clock();
+        assert_eq!(retry_count(&cluster), 0, "an uncontended write takes one round trip");
+        assert!(is_acknowledged(&cluster.write(other, KEY, b"new", level)));
+        assert_eq!(cluster.read(other, KEY, Level::All), text("new"), "{level:?}");
+        assert_eq!(retry_count(&cluster), 1);
+    }
+}
+
+/// One replica has the newer record, one has missed it, and the third does not reply.
+#[test]
+fn conflict_does_not_wait_for_a_frozen_replica() {
+    let (mut cluster, other) = after_write_with_fast_clock();
+    let replicas = replicas(&cluster);
+    cluster.nodes.get_mut(&NodeId(replicas[1])).unwrap().store.records.clear();
+    cluster.down.insert(NodeId(replicas[2]));
+    let new = cluster.begin(other, KEY, Level::Quorum, set("new"));
+    cluster.run_briefly();
+    assert!(is_acknowledged(&cluster.ends[&new]));
+    assert_eq!(cluster.read(other, KEY, Level::Quorum), text("new"));
+}
+
+/// Before each attempt arrives, the replicas get a newer write from another node.
+#[test]
+fn concurrent_writes_cause_one_retry_at_most() {
+    let (mut cluster, slow) = after_write_with_fast_clock();
+    let fast = replicas(&cluster)[0];
+    let write = cluster.begin(slow, KEY, Level::Quorum, set("slow"));
+    for _ in 0..4 {
+        let delayed = std::mem::take(&mut cluster.wire);
+        cluster.now = cluster.now + Duration::from_millis(1);
+        cluster.begin(fast, KEY, Level::Quorum, set("fast"));
+        while cluster.deliver_one() {}
+        cluster.wire = delayed;
+        (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
+    }
+    assert!(is_acknowledged(&cluster.ends[&write]));
+    assert_eq!(retry_count(&cluster), 1);
+}
+
+/// Each attempt arrives after a round that has changed the old value.
+#[test]
+fn write_neither_loses_to_rounds_nor_starves() {
+    let mut cluster = Cluster::new(5);
+    let replicas = replicas(&cluster);
+    let far = (1..=5).find(|node| !replicas.contains(node)).unwrap();
+    let write = cluster.begin(far, KEY, Level::Quorum, set("100"));
+    for _ in 0..4 {
+        let delayed = std::mem::take(&mut cluster.wire);
+        cluster.now = cluster.now + Duration::from_millis(5);
+        cluster.begin(replicas[0], KEY, Level::Linearizable, Work::Change);
+        while cluster.deliver_one() {}
+        cluster.wire = delayed;
+        (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
+        if cluster.ends.contains_key(&write) {
+            break;
+        }
+    }
+    assert!(is_acknowledged(&cluster.ends[&write]));
+    assert_eq!(cluster.read(far, KEY, Level::All), text("100"));
+}
+
+#[test]
+fn pipeline_keeps_its_order_across_a_retry() {
+    let (mut cluster, other) = after_write_with_fast_clock();
+    let mut begin = |work| cluster.begin(other, KEY, Level::Quorum, work);
+    let ops = [set("1"), Work::Read, set("2"), Work::Read].map(&mut begin);
+    cluster.run();
+    assert_eq!([&cluster.ends[&ops[1]], &cluster.ends[&ops[3]]], [&text("1"), &text("2")]);
+    assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
+}
+
+/// The second write begins with a version above the old record, while the first still has to be retried.
+#[test]
+fn retried_write_does_not_overtake_its_successor() {
+    let (mut cluster, other) = after_write_with_fast_clock();
+    cluster.begin(other, KEY, Level::Quorum, set("1"));
+    cluster.ahead_ms.insert(NodeId(other), 450);
+    let second = cluster.begin(other, KEY, Level::Quorum, set("2"));
+    assert!(is_acknowledged(&cluster.end(second)));
+    assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
+}
+
+#[test]
+fn other_clients_do_not_wait_for_a_write() {
+    let mut cluster = Cluster::new(3);
+    cluster.down.insert(NodeId(3));
+    let write = cluster.begin(1, KEY, Level::All, set("1"));
+    cluster.client = ClientId(1);
+    let read = cluster.begin(1, KEY, Level::Quorum, Work::Read);
+    cluster.run_briefly();
+    assert!(cluster.ends.contains_key(&read) && !cluster.ends.contains_key(&write));
+}
+
+#[test]
+fn write_refused_by_all_is_never_applied() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes.values_mut().for_each(|node| node.store.is_full = true);
+    let refused = End::Done(Outcome::NotApplied(Why::Refused(Reason::DiskFull)));
+    assert_eq!(cluster.write(1, KEY, b"v", Level::Quorum), refused);
+    cluster.nodes.values_mut().for_each(|node| node.store.is_full = false);
+    cluster.run();
+    assert_eq!(cluster.read(1, KEY, Level::All), End::Value(None));
+}
+
+/// Deletes the key, which the first two replicas to reply do not have. Returns the number of records after that.
+fn delete_nothing(cluster: &mut Cluster) -> usize {
+    cluster.now = cluster.now + Duration::from_millis(1);
+    cluster.computed = Some(Computed::KeepDeleted);
+    let at = replicas(cluster)[0];
+    let delete = cluster.begin(at, KEY, Level::Linearizable, Work::Change);
+    cluster.run_briefly();
+    assert!(is_acknowledged(&cluster.ends[&delete]));
+    cluster.nodes.values().map(|node| node.store.records.len()).sum()
+}
+
+#[test]
+fn confirmed_deletion_of_nothing_writes_nothing() {
+    assert_eq!(delete_nothing(&mut Cluster::new(3)), 0);
+}
+
+#[test]
+fn deletion_covers_a_write_on_a_minority() {
+    for third in ["replies", "is frozen", "is unreachable"] {
+        let mut cluster = Cluster::new(3);
+        let last = replicas(&cluster)[2];
+        let write = cluster.begin(last, KEY, Level::One, set("token"));
+        cluster.wire.retain(|(_, to, _)| to.0 == last);
+        while cluster.deliver_one() {}
+        assert!(is_acknowledged(&cluster.ends[&write]));
+        match third {
+            "is frozen" => _ = cluster.down.insert(NodeId(last)),
+            "is unreachable" => cluster.set_down(last, true),
+            _ => {}
+        }
+        delete_nothing(&mut cluster);
+        cluster.set_down(last, false);
+        cluster.run();
+        assert_eq!(cluster.read(last, KEY, Level::All), End::Value(None), "the third {third}");
+    }
+}
+
+/// No replica has the write, so the deletion has nothing to cover. Catch-up must not deliver it afterwards.
+#[test]
+fn unconfirmed_write_is_not_replayed() {
+    let (mut cluster, other) = after_write_with_fast_clock();
+    cluster.wait(Duration::from_secs(1));
+    cluster.nodes.values_mut().for_each(|node| node.store.records.clear());
+    let write = cluster.begin(other, KEY, Level::Quorum, set("token"));
+    cluster.wire.retain(|(.., sent)| !matches!(sent, Sent::Ask(..)));
+    assert!(matches!(cluster.end(write), End::Done(Outcome::Unknown(_))));
+    assert_eq!(cluster.read(other, KEY, Level::All), End::Value(None));
+}
