@@ -27,6 +27,9 @@ pub struct ClusterState {
     pub replica_state: ReplicaState,
     /// True when an earlier process of this node was in the cluster.
     pub has_restarted: bool,
+    /// True when a member, or a core of this node, has finished its comparisons in the present round of
+    /// tombstone garbage collection, and waits for the others.
+    pub is_collecting: bool,
 }
 
 /// The data that a node holds.

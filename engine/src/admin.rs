@@ -45,6 +45,7 @@ use crate::error::OpenError;
 use crate::handle::Handle;
 use crate::health::Health;
 use crate::listen::listen;
+use crate::runtime::clock::wall_time;
 use crate::server::secure::identify;
 use crate::tls::Identity;
 
@@ -491,7 +492,7 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
                 _ => return (400, "count=N is needed, and perhaps min_copies=M\n".to_owned()),
             }
         }
-        ("/repair", _) => Order::Repair,
+        ("/repair", _) => return repair(handle, value("id")),
         ("/recover", _) => Order::AcceptLoss,
         ("/remove" | "/revoke" | "/cancel", None) => {
             return (400, "member=NAME is needed\n".to_owned());
@@ -505,6 +506,20 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
     match block_on(handle.order(order)) {
         Ok(Ok(done)) => (200, done + "\n"),
         Ok(Err(why)) => (409, why + "\n"),
+        Err(error) => (503, format!("{error}\n")),
+    }
+}
+
+/// Starts a repair, or continues the one with this `id`. Returns its state as one JSON object.
+fn repair(handle: &Handle, id: Option<String>) -> (u16, String) {
+    if !handle.is_replicated() {
+        return (409, "this node is in no cluster\n".to_owned());
+    }
+    let Ok(id) = id.map_or_else(|| Ok(wall_time().as_millis()), |id| id.parse()) else {
+        return (400, "id must be a number\n".to_owned());
+    };
+    match block_on(handle.repair(id)) {
+        Ok(status) => (200, format!("{}\n", serde_json::json!(status))),
         Err(error) => (503, format!("{error}\n")),
     }
 }

@@ -10,6 +10,7 @@ use gridkv_core::disk_queue::Stuck;
 use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
+use gridkv_core::shards::Shards;
 
 #[cfg(feature = "node")]
 use crate::cluster::control::CONTROL_CORE;
@@ -35,14 +36,14 @@ const LOOK: Duration = Duration::from_millis(20);
 pub struct Health {
     /// Cores that have stopped after a panic, by number: their keys are not served.
     pub stopped_cores: Vec<usize>,
-    /// The reasons why not all requests at `quorum` are served, one per entry; empty if all are. A full disk is no
+    /// The reasons why not all requests at `quorum` are served, one per entry; empty if all are. A full disk or memory is no
     /// reason: reads and deletions are still served.
     pub unready: Vec<String>,
     /// Problems while all requests are served: members that do not answer, missing copies, a full disk. Only looked
     /// for if [`Health::unready`] is empty.
     pub degraded: Vec<String>,
-    /// Why writes are refused here while reads and deletions are served; `None` if they are not. In a cluster, other nodes
-    /// take the writes of a node whose disk is full.
+    /// Why this node's stores refuse writes while reads and deletions are served: the disk or the memory is full. `None`
+    /// if they take writes. In a cluster, writes still succeed if enough other replicas have room.
     pub writes_refused: Option<String>,
     /// Whether clients should use other nodes for now, though requests are served here: the engine is about to
     /// stop (see [`Handle::drain`]), or the other members have just begun to hear of it.
@@ -153,7 +154,7 @@ impl Handle {
         let cores = self.on_all_cores(look).await?;
         let failed: Vec<u16> = cores.iter().flat_map(|it| &it.failed).copied().collect();
         let knows_none = cores.iter().any(|it| it.unready.contains(&Unready::NoMember));
-        let is_full = cores.iter().any(|it| it.is_full);
+        let full = cores.iter().find_map(|it| it.full).map(str::to_owned);
         let is_new = cores.iter().any(|it| it.is_new);
         let stuck: Vec<String> = cores.iter().filter_map(|it| it.stuck.clone()).collect();
         let lacks_quorum = |reasons: &Vec<Unready>| {
@@ -178,6 +179,10 @@ impl Handle {
         if lacks_quorum {
             lines.extend(absent(&Status::collect(self).await?));
         }
+        if !lines.is_empty() {
+            // It may be the reason why the node does not catch up.
+            lines.extend(full.clone());
+        }
         health.unready = lines;
         let is_draining = self.node().draining.load(Ordering::Acquire);
         health.turns_away = is_draining || is_new;
@@ -189,11 +194,8 @@ impl Handle {
             health.degraded.extend(self.what_lacks().await?);
             health.degraded.extend(stuck);
             health.degraded.extend(self.node().snapshots.upload_trouble());
-            if is_full {
-                let full = "the disk is full: writes are refused".to_owned();
-                health.degraded.push(full.clone());
-                health.writes_refused = Some(full).filter(|_| !self.is_replicated());
-            }
+            health.degraded.extend(full.clone());
+            health.writes_refused = full;
         }
         Ok(health)
     }
@@ -337,11 +339,21 @@ struct CoreHealth {
     /// Shards whose logs have failed.
     failed: Vec<u16>,
     unready: Vec<Unready>,
-    is_full: bool,
+    full: Option<&'static str>,
     /// Whether the other members have just begun to hear of this node.
     is_new: bool,
     /// Requests that have waited for the disk for long.
     stuck: Option<String>,
+}
+
+/// The reason why some of these shards refuse writes for lack of space.
+pub(crate) fn fullness(shards: &Shards) -> Option<&'static str> {
+    if shards.iter().any(Shard::is_full) {
+        Some("the disk is full: writes are refused")
+    } else {
+        let is_full = shards.iter().any(Shard::is_out_of_memory);
+        is_full.then_some("the memory is full (max_memory): writes are refused")
+    }
 }
 
 fn look(runtime: &mut Runtime) -> CoreHealth {
@@ -359,7 +371,7 @@ fn look(runtime: &mut Runtime) -> CoreHealth {
     CoreHealth {
         failed: failed.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
-        is_full: shards.iter().any(Shard::is_full),
+        full: fullness(shards),
         is_new: replication.as_ref().is_some_and(|it| it.is_unheard_of(now)),
         stuck,
     }

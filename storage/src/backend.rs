@@ -19,6 +19,7 @@
 mod eviction;
 mod observer;
 mod record;
+mod reserve;
 mod stats;
 
 use std::path::PathBuf;
@@ -33,6 +34,7 @@ use crate::disk::{IoPort, SharedRoom, SyncMethod};
 pub use self::eviction::Eviction;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::record::{Patch, Record};
+pub use self::reserve::Reserve;
 pub use self::stats::{LogStats, Stats};
 
 /// The state that a deleted or expired record leaves.
@@ -316,6 +318,23 @@ pub trait Records {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error>;
+
+    /// As [`Records::apply`], for a record that anti-entropy has fetched. A store with limits should
+    /// exceed them as far as `reserve` says; otherwise a full cluster cannot collect its tombstones.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`]; the key is unchanged.
+    fn repair(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        let _ = reserve;
+        self.apply(token, mutation, now)
+    }
 
     /// Changes the live value of a key without copying it; type and expiry stay. Counts as a use. Returns the new record.
     /// After `None` nothing has changed, and the caller applies a mutation: a store with a log always needs that.
@@ -668,8 +687,8 @@ pub mod parts {
 
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Stats, Step,
-        Ticket, ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
+        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats,
+        Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
         ambassador_impl_Replicable,
     };
     // Also where something else has the name.

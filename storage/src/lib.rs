@@ -50,7 +50,8 @@ mod table;
 pub use backend::{
     Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, KeyRange, Keyspace, Log,
     LogPosition, LogStats, Lookup, Observer, OnDisk, Options, Patch, ReadError, Record, Records,
-    RemovalCause, Replicable, Reporting, Stats, Step, Storage, StoreEvent, Ticket, Tombstones,
+    RemovalCause, Replicable, Reporting, Reserve, Stats, Step, Storage, StoreEvent, Ticket,
+    Tombstones,
 };
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;

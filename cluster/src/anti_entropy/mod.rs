@@ -29,8 +29,11 @@
 //! asks first for the records newer than its absence, and compares digests after that.
 
 mod digest;
+mod full;
 mod old;
 mod pass;
+mod requests;
+mod rounds;
 mod section;
 mod stats;
 #[cfg(test)]
@@ -45,7 +48,10 @@ use fastrand::Rng;
 pub use self::digest::{Digest, PART_COUNT, Stretch};
 pub use self::pass::{NEWER_COUNT_MAX, VERSION_COUNT_MAX, compare};
 use self::pass::{Pass, PassProgress};
-use self::section::{Merged, Peer, Section, sections};
+pub use self::requests::{Obstacle, RepairProgress};
+pub use self::rounds::Garbage;
+use self::rounds::Round;
+use self::section::{Merged, Section, sections};
 pub use self::stats::{Compared, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
@@ -99,6 +105,16 @@ pub trait Versions {
 
     /// True when damage was found in the stores, at their start or since: they may lack records.
     fn are_damaged(&self) -> bool;
+
+    /// True when a store has no room on its disk. Only needed on the side that asks.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
+    /// What tombstone garbage collection would free. Only needed on the side that asks.
+    fn garbage(&self) -> Garbage {
+        Garbage::default()
+    }
 }
 
 /// The version of a store's only record or deletion for a token; `None` when there is none, or more than one.
@@ -147,17 +163,6 @@ pub enum AntiEntropyOutput {
     },
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Round {
-    number: u64,
-    /// Time at which this node heard of the round.
-    begun_at: Instant,
-    /// All writes up to this timestamp had arrived by then.
-    floor: Timestamp,
-    /// Time of the next check whether all copies were compared in the round.
-    look_at: Option<Instant>,
-}
-
 /// Anti-entropy of one core.
 pub struct AntiEntropy {
     config: Config,
@@ -180,6 +185,10 @@ pub struct AntiEntropy {
     /// No question is sent before this time, to limit the rate.
     rests_until: Instant,
     round: Round,
+    /// While set, a comparison is due if its last success began before this time.
+    wanted_since: Option<Instant>,
+    /// The latest repairs that operators have asked for, with their times.
+    repairs: VecDeque<(u64, Instant)>,
     rng: Rng,
     stats: Stats,
     outputs: VecDeque<AntiEntropyOutput>,
@@ -204,6 +213,8 @@ impl AntiEntropy {
             tell_at: None,
             rests_until: Instant::ZERO,
             round: Round::default(),
+            wanted_since: None,
+            repairs: VecDeque::new(),
             rng: Rng::with_seed(seed),
             stats: Stats::default(),
             outputs: VecDeque::new(),
@@ -276,12 +287,8 @@ impl AntiEntropy {
         let before = self.view.replace(Rc::clone(view));
         if before.as_ref().is_none_or(|before| before.epoch() != view.epoch()) {
             self.cut_sections(now.at, view);
-            let number = view.topology.collection.round;
-            if self.round.number != number {
-                let floor = self::before(Timestamp::from_wall(now.wall), self.config.drift_max);
-                let look_at = Some(now.at + self.config.interval);
-                self.round = Round { number, begun_at: now.at, floor, look_at };
-            }
+            self.follow_round(now, view.topology.collection.round);
+            self.expedite(now.at);
         }
         let was_reachable =
             |node: &NodeId| before.as_ref().is_some_and(|it| it.reachable.contains(node));
@@ -328,14 +335,6 @@ impl AntiEntropy {
             let is_missing = peer.newer_than > Timestamp::ZERO;
             peer.newer_than = if is_missing { peer.newer_than.min(newer_than) } else { newer_than };
         }
-    }
-
-    /// Compares all sections with all peers now.
-    pub fn compare_all(&mut self, now: Instant) {
-        for peer in self.sections.iter_mut().flat_map(|section| &mut section.peers) {
-            peer.due_at = peer.due_at.min(now);
-        }
-        self.schedule();
     }
 
     /// Cuts the sections of a new topology. Sections with the same replicas keep their state.
@@ -414,19 +413,21 @@ impl AntiEntropy {
         // Replies to a merge carry a number of their own.
         self.request += 1;
         let ask = Ask { request: self.request, epoch: pass.since, kind: AskKind::Merge };
+        let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A dead record may be forgotten here and not yet at the peer.
             let is_over = mutation.expires_at.is_some_and(|at| at <= now.wall);
             let is_forgotten =
                 mutation.version <= collected && (mutation.value.is_none() || is_over || is_known);
             let is_passed_over = mutation.version <= passed_over;
-            if is_forgotten || is_passed_over {
+            if is_forgotten || is_passed_over || may_skip && self.skips(versions, &mutation) {
                 if let Some((at, pass)) = &mut self.pass {
                     pass.on_merged(now.at, true);
                     self.sections[*at].has_passed_over |= is_passed_over;
                 }
                 continue;
             }
+            self.note_old_value(&mutation);
             self.stats.records += 1;
             self.stats.record_bytes += archive.len() as u64;
             let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
@@ -456,6 +457,9 @@ impl AntiEntropy {
             ReplyKind::Refused { reason: Reason::Drift, .. } => copy_count > 1 && is_in_time,
             _ => false,
         };
+        if let ReplyKind::Refused { reason, .. } = reply.kind {
+            pass.refusal = Some(reason);
+        }
         pass.on_merged(now.at, is_merged);
     }
 
@@ -475,7 +479,7 @@ impl AntiEntropy {
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
                 self.begin(now.at);
             }
-            let Some((at, pass)) = &mut self.pass else { break };
+            let Some((_, pass)) = &mut self.pass else { break };
             if pass.until <= now.at {
                 pass.fail();
             }
@@ -487,9 +491,8 @@ impl AntiEntropy {
                     break;
                 }
                 ended => {
-                    let (at, peer, begun_at) = (*at, pass.peer, pass.begun_at);
-                    self.pass = None;
-                    self.end(begun_at, now.at, at, peer, ended);
+                    let (at, pass) = self.pass.take().expect("a pass has ended");
+                    self.end(now.at, at, &pass, ended);
                 }
             }
         }
@@ -497,21 +500,7 @@ impl AntiEntropy {
             self.tell(now.at);
         }
         if self.round.look_at.is_some_and(|at| at <= now.at) {
-            self.look_at_round(now);
-        }
-    }
-
-    /// Reports when all copies were compared with all peers in this round.
-    fn look_at_round(&mut self, now: Now) {
-        self.round.look_at = Some(now.at + (self.config.interval / 8).max(TELL));
-        let is_member = self.view.as_ref().is_some_and(|view| view.own.is_some());
-        let is_compared = |it: &Peer| it.begun_at.is_some_and(|at| at >= self.round.begun_at);
-        let are_compared = self.sections.iter().flat_map(|it| &it.peers).all(is_compared);
-        if is_member && are_compared && !self.is_lacking {
-            // The clock may have been wrong at the start of the round, or now.
-            let latest = before(Timestamp::from_wall(now.wall), self.config.drift_max);
-            let floor = self.round.floor.min(latest);
-            self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
+            self.look_at_round(now, versions);
         }
     }
 
@@ -598,21 +587,18 @@ impl AntiEntropy {
     }
 
     /// Ends a comparison and schedules the next one.
-    fn end(
-        &mut self,
-        begun_at: Instant,
-        now: Instant,
-        at: usize,
-        node: NodeId,
-        ended: PassProgress,
-    ) {
+    fn end(&mut self, now: Instant, at: usize, pass: &Pass, ended: PassProgress) {
+        let (node, begun_at) = (pass.peer, pass.begun_at);
         let Some(view) = self.view.clone() else { return };
         let (is_behind, section) = (self.is_behind(), &mut self.sections[at]);
         let is_lacking = is_behind || section.is_to_be_filled(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("the compared peer is in its section");
+        peer.refusal = pass.refusal;
         if let PassProgress::Done { is_whole } = ended {
             self.stats.compared += 1;
+            self.round.count_work(now.saturating_since(begun_at));
+            peer.failed_count = 0;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);
             peer.newer_than = Timestamp::ZERO;
@@ -623,6 +609,7 @@ impl AntiEntropy {
                 _ if is_whole => Merged::Whole,
                 _ => Merged::Behind,
             };
+            section.recheck_skipped(node, now);
             if is_lacking && !section.is_whole(is_behind) {
                 let unsure = section.peers.iter_mut().filter(|it| it.merged == Merged::Behind);
                 unsure.for_each(|it| it.due_at = it.due_at.min(now + TELL));
@@ -637,8 +624,10 @@ impl AntiEntropy {
             }
         } else {
             self.stats.failed += 1;
+            peer.failed_count = peer.failed_count.saturating_add(1);
             peer.due_at = now + PAUSE;
         }
+        self.expedite(now);
         self.schedule();
     }
 

@@ -19,6 +19,7 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
 use crate::wire::comparison::{ComparisonAnswer, Own, Question};
+use crate::wire::message::Reason;
 
 /// Most keys in one digest, which are read without a break.
 pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
@@ -64,6 +65,8 @@ pub(super) struct Pass {
     merging: usize,
     is_whole: bool,
     has_failed: bool,
+    /// The reason why this node's store last refused a record.
+    pub(super) refusal: Option<Reason>,
     pub(super) begun_at: Instant,
     /// Time at which the comparison fails, unless an answer comes.
     pub(super) until: Instant,
@@ -91,6 +94,7 @@ impl Pass {
             merging: 0,
             is_whole: true,
             has_failed: false,
+            refusal: None,
             begun_at: now,
             until: now + patience,
             patience,

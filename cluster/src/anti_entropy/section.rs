@@ -8,6 +8,7 @@ use crate::model::{NodeId, Timestamp};
 use crate::replication::{Quorums, View};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
+use crate::wire::message::Reason;
 
 /// How much of a peer's copies this node has merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +36,21 @@ pub(super) struct Peer {
     pub(super) compared_at: Option<Instant>,
     /// Time at which that comparison began; `None` if the replicas have changed since.
     pub(super) begun_at: Option<Instant>,
+    /// Comparisons that have failed in a row.
+    pub(super) failed_count: u8,
+    /// The reason why this node's store refused a record in the last comparison.
+    pub(super) refusal: Option<Reason>,
+    /// True when tombstones of this peer were [skipped](super::full).
+    pub(super) has_skipped: bool,
+    /// True when a value below the fence was fetched from this peer since the last successful comparison.
+    pub(super) has_sent_old_value: bool,
+}
+
+impl Peer {
+    /// True when a complete comparison began at or after this time.
+    pub(super) fn is_compared_since(&self, since: Instant) -> bool {
+        self.begun_at.is_some_and(|at| at >= since)
+    }
 }
 
 /// A range of tokens with the same replicas.
@@ -106,6 +122,11 @@ impl Section {
                 (peer.merged, peer.due_at) = (Merged::No, now);
             }
         }
+    }
+
+    /// True when the slots are not migrating.
+    pub(super) fn is_stable(&self) -> bool {
+        self.is_present && self.next.is_empty()
     }
 
     fn is_peer(&self, node: NodeId) -> bool {
@@ -189,6 +210,10 @@ pub(super) fn sections(
                 is_gone: view.topology.gone.contains(&node.0),
                 compared_at: None,
                 begun_at: None,
+                failed_count: 0,
+                refusal: None,
+                has_skipped: false,
+                has_sent_old_value: false,
             };
             sections.push(Section {
                 stretch: Stretch { first, last },

@@ -39,8 +39,21 @@ impl Versions for Copies {
     fn are_damaged(&self) -> bool {
         self.0.contains_key(&DAMAGE)
     }
+
+    fn is_disk_full(&self) -> bool {
+        self.0.contains_key(&FULL)
+    }
+
+    fn garbage(&self) -> Garbage {
+        let tombstone_count = self.0.contains_key(&TOMBSTONE).into();
+        Garbage { key_count: self.0.len() as u64, tombstone_count, is_urgent: false }
+    }
 }
 
+/// Copies with this token have a full disk.
+const FULL: Token = Token(0xf011);
+/// The token that stands for a deleted key.
+const TOMBSTONE: Token = Token(0xdead);
 /// Copies with this token report damage in their files.
 const DAMAGE: Token = Token(0xbad);
 
@@ -71,7 +84,7 @@ fn answer(copies: &Copies, question: &Question, count: usize) -> rkyv::util::Ali
             let mut rest = copies.0.range(stretch.first..=stretch.last).filter(is_new);
             for (token, version) in rest.by_ref().take(count) {
                 let key = token.0.to_be_bytes();
-                let (value, version) = (Some(&b"value"[..]), *version);
+                let (value, version) = ((*token != TOMBSTONE).then_some(&b"value"[..]), *version);
                 writer.push(&Mutation::new(&key, value, version));
             }
             writer.finish(rest.next().map(|(token, _)| *token))
@@ -312,11 +325,32 @@ fn silent_peer_is_asked_again_later() {
         Cluster::new(topology(2, 3), &[Copies::default(), copies(10)], Timestamp::ZERO);
     cluster.own.go_on(cluster.now, &cluster.copies[&1]);
     assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::Ask { .. })));
-    assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + CONFIG.request_timeout * 2));
-    cluster.pass_time(CONFIG.request_timeout * 2);
+    cluster.pass_time(CONFIG.request_timeout * 2 - TELL / 2);
+    assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + TELL / 2));
+    assert_eq!(cluster.own.stats().failed, 0);
+    cluster.pass_time(TELL / 2);
     assert_eq!(cluster.own.stats().failed, 1);
     cluster.pass_time(PAUSE);
     assert_eq!(cluster.copies[&1], cluster.copies[&2]);
+}
+
+#[test]
+fn round_is_early_only_with_tombstones_or_on_request() {
+    for (has_tombstone, is_joined) in [(false, false), (true, false), (false, true)] {
+        let mut all = copies(10);
+        all.0.extend(has_tombstone.then_some((TOMBSTONE, version(1))));
+        let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
+        cluster.run();
+        cluster.pass_time(TELL / 2);
+        cluster.topology.epoch += 1;
+        cluster.topology.collection.round += 1;
+        cluster.view(&[]);
+        if is_joined {
+            cluster.own.join_round(cluster.now.at);
+        }
+        (0..3).for_each(|_| cluster.pass_time(TELL));
+        assert_eq!(!cluster.settled.is_empty(), has_tombstone || is_joined);
+    }
 }
 
 /// After a round of the collection, deleted records are forgotten.
@@ -348,6 +382,24 @@ fn collected(topology: Topology, through: Version) -> Topology {
             topology.after(&settled).unwrap().unwrap()
         })
     })
+}
+
+/// Node 2 has a tombstone, and the last node may have a value that is older.
+#[test]
+fn full_disk_skips_tombstones_and_looks_again() {
+    let run = |count: u16, has_old_value: bool| {
+        let mut all = vec![Copies([(FULL, version(1))].into()); usize::from(count)];
+        all[1].0.insert(TOMBSTONE, version(200));
+        all[usize::from(count) - 1].0.extend(has_old_value.then_some((Token(7), version(50))));
+        let topology = collected(topology(count, count.try_into().unwrap()), version(100));
+        let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
+        cluster.run();
+        (cluster.copies[&1].0.contains_key(&TOMBSTONE), cluster.own.stats().compared)
+    };
+    let (is_stored, compared) = run(3, false);
+    assert!(!is_stored);
+    assert_eq!(run(3, true), (false, compared + 1));
+    assert!(run(4, false).0, "with four replicas it has to be stored");
 }
 
 /// Seed 0x6b0f7b: a deletion on disk was damaged, and the store found the deleted record again at

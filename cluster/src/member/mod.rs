@@ -445,6 +445,8 @@ impl Member {
             let is_alone = self.state.as_ref().is_some_and(|it| it.topology.members.len() == 1);
             let floor = Settled::of_all(self.settled.values().copied(), is_alone);
             self.tell_agreement(now, agreement::Input::Settled(settled.round, floor));
+        } else if self.state.as_ref().is_some_and(|state| !state.is_collecting) {
+            self.tell_again(now);
         }
     }
 
@@ -634,6 +636,8 @@ impl Member {
             stopping: stopping.map(topology::Member::node).collect(),
             replica_state,
             has_restarted: self.agreement.has_restarted() || replica_state == ReplicaState::Empty,
+            is_collecting: !topology.collection.reported.is_empty()
+                || self.settled.values().any(|it| it.round == topology.collection.round),
             topology,
             placement,
         };

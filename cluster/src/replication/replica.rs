@@ -71,6 +71,15 @@ pub trait Records {
     /// [`Unready`]; nothing has changed.
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready>;
 
+    /// As [`Records::apply`], for a record that anti-entropy has fetched. The store may use its reserve.
+    ///
+    /// # Errors
+    ///
+    /// [`Unready`]; nothing has changed.
+    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+        self.apply(token, mutation)
+    }
+
     /// Raises the bound up to which promises may be given.
     ///
     /// # Errors
@@ -253,7 +262,7 @@ impl Replica {
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
                 self.write(records, request, token, mutation, is_possible)
             }
-            AskKind::Repair | AskKind::Merge => self.repair(records, request, token, mutation),
+            AskKind::Repair | AskKind::Merge => self.repair(records, ask, token, mutation),
             AskKind::Accept if !is_brief => self.accept(records, request, token, fence, mutation),
             AskKind::Accept | AskKind::AcceptDelta => {
                 self.accept_delta(records, request, token, fence, mutation)
@@ -328,11 +337,15 @@ impl Replica {
     fn repair(
         &mut self,
         records: &mut impl Records,
-        request: u64,
+        Ask { request, kind, .. }: Ask,
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Answer, Unready> {
-        let applied = records.apply(token, mutation)?;
+        // Catch-up would fill the reserve with writes that have expired or were overwritten since.
+        let applied = match kind {
+            AskKind::Merge => records.repair(token, mutation)?,
+            _ => records.apply(token, mutation)?,
+        };
         match self.by_key.get_mut(mutation.key) {
             Some(promise) if mutation.version < promise.ballot => {
                 promise.is_overtaken |= matches!(applied, Applied::Won { .. });

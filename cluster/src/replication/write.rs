@@ -239,7 +239,7 @@ mod tests {
             until: Instant::ZERO,
             charge: None,
         };
-        let mut targets = Targets::new(&set([1, 2, 3]));
+        let mut targets = Targets::new(&set([1, 2, 3], 1));
         for node in 1..=3 {
             targets.set(NodeId(node), Status::Asked);
         }
@@ -247,8 +247,8 @@ mod tests {
         QuorumWrite::new(common, targets, Quorum::of(needed), draft, Version::ZERO)
     }
 
-    fn set(nodes: [u16; 3]) -> ReplicaSet {
-        ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), 1)
+    fn set(nodes: [u16; 3], since: u64) -> ReplicaSet {
+        ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), since)
     }
 
     fn acknowledged() -> WriteProgress {
@@ -290,10 +290,18 @@ mod tests {
         let progress = refused.on_answer(NodeId(1), full, false);
         assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(why)));
 
-        let mut half = write(2);
-        assert_eq!(half.on_answer(NodeId(1), full, false), WriteProgress::Pending);
-        let progress = half.on_answer(NodeId(2), full, false);
-        assert_eq!(progress, WriteProgress::Decided(Outcome::Unknown(why)), "the third was asked");
+        for (third, outcome) in
+            [(full, Outcome::NotApplied(why)), (Status::Yes, Outcome::Unknown(why))]
+        {
+            let mut half = write(2);
+            assert_eq!(half.on_answer(NodeId(1), full, false), WriteProgress::Pending);
+            assert_eq!(
+                half.on_answer(NodeId(2), full, false),
+                WriteProgress::Pending,
+                "the third was asked"
+            );
+            assert_eq!(half.on_answer(NodeId(3), third, false), WriteProgress::Decided(outcome));
+        }
     }
 
     #[test]
@@ -371,10 +379,12 @@ mod tests {
         let why = Why::Refused(Reason::DiskFull);
         for (left, is_unknown) in [(Status::Asked, true), (Status::Lost, true), (full, false)] {
             let mut write = write(2);
+            write.targets.set(NodeId(1), full);
+            write.targets.set(NodeId(2), full);
             write.targets.set(NodeId(3), left);
-            write.move_to(&set([1, 2, 4]));
+            write.move_to(&set([1, 2, 4], 2));
             assert_eq!(write.targets.status(NodeId(3)), None);
-            write.move_to(&set([1, 2, 5]));
+            write.move_to(&set([1, 2, 5], 3));
             write.targets.set(NodeId(1), full);
             let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
             let progress = write.on_answer(NodeId(2), full, false);

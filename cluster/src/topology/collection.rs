@@ -13,7 +13,8 @@
 //!   collected  -           -           a           b         equal on all replicas
 //! ```
 //!
-//! One member that is away delays this, and so does one that lacks records.
+//! One member that is away delays this, and so does one that lacks records. While there are tombstones,
+//! rounds follow each other within seconds; otherwise they take one repair interval.
 
 #![allow(missing_docs, reason = "what rkyv derives has none")]
 

@@ -35,6 +35,9 @@ pub enum Call {
     Range { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
     /// Say how you are. Only for nodes of [`VERSION_REPORTS`](super::VERSION_REPORTS).
     Report,
+    /// Start the repair with this number, unless it has begun, and return its progress. Only for nodes of
+    /// [`VERSION_REPAIR`](super::VERSION_REPAIR).
+    Repair(u64),
 }
 
 /// Properties that all connections of one client share, as far as a server can see them.
@@ -82,6 +85,8 @@ pub enum CallAnswer {
     Unordered,
     /// How the node is.
     Report(Report),
+    /// The number of pending comparisons, and the reasons why others were given up.
+    Repair(u64, Vec<String>),
 }
 
 macro_rules! bytes_of {

@@ -80,6 +80,9 @@ pub(crate) const VERSION_LEASES: u16 = 17;
 /// The first version in which members with one place each divide the ring evenly.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
+/// The first version whose nodes take part in a repair of the whole cluster: see [`call::Call::Repair`].
+pub const VERSION_REPAIR: u16 = 18;
+
 /// The bytes are malformed: the text says how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

@@ -1,5 +1,6 @@
 //! `gridkv drain`, `leave`, `remove`, `revoke`, `cancel`, `replicas`, `repair`, `recover`: change a running cluster.
 
+use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -81,7 +82,7 @@ pub(super) fn commands() -> [Command; 8] {
             ))
             .args(admin_flags()),
         Command::new("repair")
-            .about("compares a node's data with the other replicas now, and waits for the end")
+            .about("makes all replicas in the cluster equal now (exits with 1 if some may still differ)")
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("recover")
@@ -116,7 +117,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
             let least = matches.get_one::<String>("min-copies").map_or("0", String::as_str);
             format!("/replicas?count={}&min_copies={least}", required(matches, "count"))
         }
-        _ => "/repair".to_owned(),
+        _ => return repair(address, !is_set("no-wait")),
     };
     match ask(address, "POST", &target) {
         Ok(done) => say(done.trim_end()),
@@ -128,7 +129,6 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
             wait_until_drained(address, limit.unwrap_or(DRAIN_WAIT));
         }
         "leave" if !is_set("no-wait") => wait_until_gone(address),
-        "repair" if !is_set("no-wait") => wait_until_compared(address),
         _ => {}
     }
     ExitCode::SUCCESS
@@ -161,27 +161,30 @@ fn wait_until_drained(address: &str, limit: Duration) {
     }
 }
 
-/// Prints the number of parts of a node's copies that are still to be compared, until there are
-/// none.
-fn wait_until_compared(address: &str) {
-    let (started, mut first, mut told) = (Instant::now(), 0, None);
-    while let Ok(text) = ask(address, "GET", "/status") {
-        let status: Value = serde_json::from_str(&text).unwrap_or_default();
-        let peers = status["compared"].as_array().cloned().unwrap_or_default();
-        let peers = peers.iter().filter(|peer| peer["sync"] != "away");
-        let left: u64 = peers.filter_map(|peer| peer["waiting"].as_u64()).sum();
-        if left == 0 {
-            return say("all copies are compared");
+/// Runs a repair of the whole cluster, and prints its progress. Fails if replicas may still differ.
+fn repair(address: &str, waits: bool) -> ExitCode {
+    let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
+    let mut printed = None;
+    loop {
+        let status: Value = match ask(address, "POST", &target) {
+            Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
+            Err(problem) => return crate::fail(&problem),
+        };
+        let Some(pending) = status["pending"].as_u64() else {
+            return crate::fail(&format!("{address} does not report the progress of a repair"));
+        };
+        let problems = status["problems"].as_array().into_iter().flatten();
+        let problems: Vec<&str> = problems.filter_map(Value::as_str).collect();
+        if pending == 0 || !waits {
+            if !problems.is_empty() {
+                return crate::fail(&format!("replicas may still differ: {}", problems.join("; ")));
+            }
+            say(if waits { "all replicas are equal" } else { "the repair has started" });
+            return ExitCode::SUCCESS;
         }
-        first = first.max(left);
-        if told != Some(left) {
-            let done = first - left;
-            // Assumes the same speed as so far.
-            let more = started.elapsed().as_secs() * left / done.max(1);
-            let more = if done == 0 { String::new() } else { format!(", about {more} s more") };
-            say(&format!("{done} of {first} parts are compared{more}"));
+        if printed.replace(pending) != Some(pending) {
+            say(&format!("{pending} comparisons are pending"));
         }
-        told = Some(left);
         std::thread::sleep(LOOK);
     }
 }

@@ -219,6 +219,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::Snapshot { name, cut } => Ok(backup::begin(handle, &name, Timestamp(cut))),
         Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
         Call::Report => handle.report().await.map(CallAnswer::Report),
+        Call::Repair(id) => handle.repair_here(id).await,
         // Asked by older nodes, which then show their clients all keys.
         Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
         Call::Count => key_count(handle).await.map(CallAnswer::Count),

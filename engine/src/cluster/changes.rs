@@ -46,8 +46,6 @@ pub(crate) enum Order {
     Replicas(u8, u8),
     /// Accept that this node may have lost data: it counts again with the data that it has.
     AcceptLoss,
-    /// Compare all copies now.
-    Repair,
 }
 
 impl Order {
@@ -69,19 +67,6 @@ impl Handle {
     pub(crate) async fn order(&self, order: Order) -> Result<Result<String, String>, Error> {
         if !self.is_replicated() {
             return Ok(Err("this node is in no cluster".to_owned()));
-        }
-        if order == Order::Repair {
-            let compare = |runtime: &mut Runtime| {
-                let now = runtime.state.instant();
-                runtime
-                    .state
-                    .core
-                    .replication
-                    .iter_mut()
-                    .for_each(|replication| replication.compare_all(now));
-            };
-            self.on_all_cores(compare).await?;
-            return Ok(Ok("all copies are being compared: see `gridkv status`".to_owned()));
         }
         let logged = order.clone();
         let change = self.on_core(CONTROL_CORE, move |runtime| change_of(runtime, &logged)).await?;
@@ -142,7 +127,6 @@ fn done(order: &Order, member_count: usize) -> String {
         ),
         Order::Replicas(count, _) => format!("{count} copies of each key are being made"),
         Order::AcceptLoss => "this node counts with what it has".to_owned(),
-        Order::Repair => unreachable!("a repair changes no topology"),
     }
 }
 
@@ -204,6 +188,5 @@ fn find_change(runtime: &Runtime, order: &Order) -> Result<Change, String> {
             }
             Ok(Change::Heal(own.id, own.store))
         }
-        Order::Repair => Err("it is no change of the cluster".to_owned()),
     }
 }

@@ -39,6 +39,7 @@ pub(crate) mod links;
 mod peers;
 mod pubsub;
 pub(crate) mod redis_view;
+mod repair;
 pub(crate) mod replicas;
 pub(crate) mod reports;
 mod seeds;

@@ -365,6 +365,7 @@ mod tests {
             topology = topology.after(&change).expect("it can join").expect("it is new");
         }
         let cluster_state = ClusterState {
+            is_collecting: false,
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
             own: Some(NodeId(own)),

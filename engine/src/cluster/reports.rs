@@ -12,6 +12,7 @@ use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
 use crate::handle::Handle;
+use crate::health::fullness;
 use crate::metrics::Totals;
 use crate::runtime::Runtime;
 
@@ -71,7 +72,7 @@ impl Handle {
     pub(crate) async fn report(&self) -> Result<Report, Error> {
         let look = |runtime: &mut Runtime| {
             let shards = &runtime.state.core.shards;
-            (shards.iter().any(Shard::has_failed), shards.iter().any(Shard::is_full))
+            (shards.iter().any(Shard::has_failed), fullness(shards))
         };
         let cores = self.on_all_cores(look).await?;
         let mut troubles = Vec::new();
@@ -82,9 +83,7 @@ impl Handle {
         if cores.iter().any(|(has_failed, _)| *has_failed) {
             troubles.push("a log has failed: restart it".to_owned());
         }
-        if cores.iter().any(|(_, is_full)| *is_full) {
-            troubles.push("the disk is full: writes are refused".to_owned());
-        }
+        troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
         troubles.extend(self.node().snapshots.upload_trouble());
         let totals = Totals::collect(self).await?;
         let free_bytes = self.node().snapshots.free_bytes();

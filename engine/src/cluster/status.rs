@@ -355,7 +355,7 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
             promises: shard.promise_count(),
-            takes_writes: !shard.has_failed() && !shard.is_full(),
+            takes_writes: !shard.has_failed() && !shard.is_full() && !shard.is_out_of_memory(),
         }
     });
     let shards: Vec<ShardStatus> = shards.collect();

@@ -109,7 +109,8 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
             return Ok(false);
         }
     }
-    Ok(handle.cluster_state().await?.topology.epoch == topology.epoch)
+    // Not the epoch, which also rises while tombstones are collected.
+    Ok(handle.cluster_state().await?.topology.slots == topology.slots)
 }
 
 /// A key at or behind a token drawn at random.

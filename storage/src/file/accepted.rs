@@ -181,6 +181,7 @@ impl<D: Disk> FileStorage<D> {
             // A tombstone that is not durable yet stays until the next call.
             if self.log.unsettled(known.place).is_none() {
                 self.remove_known(ident, &known);
+                self.index.shrink(ident.position);
             }
         }
         next.and_then(|position| self.range.token_at(position))

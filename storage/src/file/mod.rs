@@ -256,6 +256,7 @@ impl<D: Disk> FileStorage<D> {
         mutation: &Mutation<'_>,
         token: Token,
         now: WallTime,
+        priority: Priority,
     ) -> Result<Option<Indexed>, Error> {
         let is_kept = self.tombstones == Tombstones::Keep;
         let is_dead = mutation.value.is_none() || (is_past(mutation.expires_at, now) && !is_kept);
@@ -268,7 +269,7 @@ impl<D: Disk> FileStorage<D> {
             mutation: written,
             token,
             fingerprint: ident.fingerprint,
-            priority: if is_dead { Priority::MakesRoom } else { Priority::Ordinary },
+            priority: if is_dead { Priority::MakesRoom } else { priority },
         })?;
         let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
         let known = Indexed {

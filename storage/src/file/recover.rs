@@ -144,6 +144,7 @@ impl<D: Disk> FileStorage<D> {
         let segment_bytes = setup.segment_bytes as usize;
         let mut log = Log::new(disk, segment_bytes, setup.durability, found_log, token_key);
         log.share_room(setup.room);
+        log.keeps_ballast = options.tombstones == Tombstones::Keep;
         log.promised = survey.promised;
         log.half_free = survey.half_free;
         let mut store = Self {

@@ -14,7 +14,7 @@ use super::walks::Content;
 use super::{Counters, FileStorage, WALK_LOADS_MAX, is_past};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup,
-    Observer, ReadError, Records, Replicable, Reporting, Stats, Step, Ticket, Tombstones,
+    Observer, ReadError, Records, Replicable, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
 };
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -34,6 +34,58 @@ impl<D: Disk> FileStorage<D> {
             return Err(Error::TooLarge { key_bytes, value_bytes });
         }
         Ok(())
+    }
+
+    /// True when the index may take a new key although the memory limit is reached: see [`Reserve`].
+    fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
+        let Some(max_bytes) = self.memory_bytes_max else { return true };
+        let Some(reserve) = reserve else {
+            let is_kept = self.tombstones == Tombstones::Keep;
+            let fits = !is_kept || self.index.bytes() < Reserve::limit(max_bytes);
+            return mutation.value.is_none() && fits;
+        };
+        let totals = self.index.totals();
+        let entry_bytes = self.index.bytes() / (totals.key_count + totals.tombstone_count).max(1);
+        reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
+    }
+
+    /// Merges a mutation; `reserve` is set for a repair.
+    fn merge(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        reserve: Option<Reserve>,
+    ) -> Result<Applied, Error> {
+        self.now = now;
+        self.check_size(mutation)?;
+        let ident = self.ident(token, mutation.key);
+        let mut known = self.index.find(ident);
+        if self.tombstones == Tombstones::Drop
+            && known.is_some_and(|known| is_past(known.expires_at, now))
+        {
+            self.cache.forget(token, mutation.key);
+            self.expire(ident);
+            known = self.index.find(ident);
+        }
+        let newest = known.map_or(self.floor, |known| known.version);
+        // A damaged record is accepted again with the same version.
+        let is_lost = || known.is_some_and(|known| self.damaged_places.contains(&known.place));
+        if mutation.version < newest || (mutation.version == newest && !is_lost()) {
+            return Ok(Applied::Superseded);
+        }
+        if known.is_none() && !self.may_exceed_limit(mutation, reserve) {
+            self.make_room(&[ident], now)?;
+        }
+        let priority = if reserve.is_some() { Priority::Repair } else { Priority::Ordinary };
+        let before = self.apply_won(ident, mutation, token, now, priority)?;
+        if let Some(max_bytes) = self.memory_bytes_max
+            && self.memory_bytes() > max_bytes
+        {
+            self.give_way(0, now);
+        }
+        let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
+        Ok(Applied::Won { replaced: before.is_some_and(is_live) })
     }
 }
 
@@ -86,34 +138,17 @@ impl<D: Disk> Records for FileStorage<D> {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.now = now;
-        self.check_size(mutation)?;
-        let ident = self.ident(token, mutation.key);
-        let mut known = self.index.find(ident);
-        if self.tombstones == Tombstones::Drop
-            && known.is_some_and(|known| is_past(known.expires_at, now))
-        {
-            self.cache.forget(token, mutation.key);
-            self.expire(ident);
-            known = self.index.find(ident);
-        }
-        let newest = known.map_or(self.floor, |known| known.version);
-        // A damaged record is accepted again with the same version.
-        let is_lost = || known.is_some_and(|known| self.damaged_places.contains(&known.place));
-        if mutation.version < newest || (mutation.version == newest && !is_lost()) {
-            return Ok(Applied::Superseded);
-        }
-        if known.is_none() && mutation.value.is_some() {
-            self.make_room(&[ident], now)?;
-        }
-        let before = self.apply_won(ident, mutation, token, now)?;
-        if let Some(max_bytes) = self.memory_bytes_max
-            && self.memory_bytes() > max_bytes
-        {
-            self.give_way(0, now);
-        }
-        let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
-        Ok(Applied::Won { replaced: before.is_some_and(is_live) })
+        self.merge(token, mutation, now, None)
+    }
+
+    fn repair(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        self.merge(token, mutation, now, Some(reserve))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {

@@ -55,9 +55,7 @@ use self::loads::Loads;
 use self::names::Listings;
 use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
 use self::scan::ScannedRecord;
-use self::threads::{
-    Answers, DELETION_BYTES_MIN, Done, Job, ROOM_BYTES_MIN, Readers, Sync, Trees, Writer,
-};
+use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
 use crate::backend::{
     DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Observer, Options,
     ReadError, RemovalCause, Storage, StoreEvent, Tombstones,
@@ -367,12 +365,12 @@ impl LsmStorage {
         before.is_some_and(|before| before.is_live(now))
     }
 
-    /// Checks that a write may be taken at all.
-    fn check_room(&mut self, has_value: bool) -> Result<(), Error> {
+    /// Checks that a write may be taken at all. It needs `free_bytes_min` bytes on the disk.
+    fn check_room(&mut self, free_bytes_min: u64) -> Result<(), Error> {
         if self.has_failed {
             return Err(Error::LogFailed);
         }
-        if self.room_bytes < if has_value { ROOM_BYTES_MIN } else { DELETION_BYTES_MIN } {
+        if self.room_bytes < free_bytes_min {
             // The writer looks at the disk again.
             self.must_sync = true;
             return Err(Error::DiskFull);

@@ -13,8 +13,8 @@ use super::threads::{DELETION_BYTES_MIN, Job, ROOM_BYTES_MIN, Want};
 use super::{Draw, LsmStorage, Pending, check_size, keep};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-    Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Stats, Step, Ticket,
-    Tombstones,
+    Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats, Step,
+    Ticket, Tombstones,
 };
 
 /// Most records that are read for one ticket: nothing in memory tells how long they are.
@@ -27,6 +27,35 @@ const DRAW_COUNT: usize = 32;
 const CLEARED_PER_CALL: usize = 4_096;
 /// Such records that each turn removes after that.
 const CLEARED_PER_TURN: usize = 256;
+
+impl LsmStorage {
+    /// Merges a mutation. A value needs `free_bytes_min` bytes on the disk.
+    fn check_and_merge(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        free_bytes_min: u64,
+    ) -> Result<Applied, Error> {
+        self.now = now;
+        check_size(mutation)?;
+        let Some(mut known) = self.known(token, mutation.key) else {
+            return Err(Error::Busy(self.load(token, mutation.key)));
+        };
+        let newest = known.map_or(self.state.floor, |known| known.version);
+        if mutation.version <= newest {
+            return Ok(Applied::Superseded);
+        }
+        self.check_room(mutation.value.map_or(DELETION_BYTES_MIN, |_| free_bytes_min))?;
+        if let Some(expired) = known.filter(|it| it.is_value() && it.is_expired(now))
+            && self.tombstones == Tombstones::Drop
+        {
+            self.expire(token, mutation.key, expired);
+            known = None;
+        }
+        Ok(Applied::Won { replaced: self.merge(token, mutation, now, known) })
+    }
+}
 
 impl Records for LsmStorage {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -73,23 +102,17 @@ impl Records for LsmStorage {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.now = now;
-        check_size(mutation)?;
-        let Some(mut known) = self.known(token, mutation.key) else {
-            return Err(Error::Busy(self.load(token, mutation.key)));
-        };
-        let newest = known.map_or(self.state.floor, |known| known.version);
-        if mutation.version <= newest {
-            return Ok(Applied::Superseded);
-        }
-        self.check_room(mutation.value.is_some())?;
-        if let Some(expired) = known.filter(|it| it.is_value() && it.is_expired(now))
-            && self.tombstones == Tombstones::Drop
-        {
-            self.expire(token, mutation.key, expired);
-            known = None;
-        }
-        Ok(Applied::Won { replaced: self.merge(token, mutation, now, known) })
+        self.check_and_merge(token, mutation, now, ROOM_BYTES_MIN)
+    }
+
+    fn repair(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        _: Reserve,
+    ) -> Result<Applied, Error> {
+        self.check_and_merge(token, mutation, now, ROOM_BYTES_MIN.midpoint(DELETION_BYTES_MIN))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -104,7 +127,8 @@ impl Records for LsmStorage {
         if !unknown.is_empty() {
             return Err(Error::Busy(self.read_all(unknown)));
         }
-        self.check_room(mutations.iter().any(|(_, mutation)| mutation.value.is_some()))
+        let has_value = mutations.iter().any(|(_, mutation)| mutation.value.is_some());
+        self.check_room(if has_value { ROOM_BYTES_MIN } else { DELETION_BYTES_MIN })
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -265,7 +289,7 @@ impl Replicable for LsmStorage {
         if through <= self.state.promised {
             return Ok(());
         }
-        self.check_room(false)?;
+        self.check_room(DELETION_BYTES_MIN)?;
         self.state.promised = through;
         self.append();
         Ok(())
@@ -452,7 +476,7 @@ impl Keyspace for LsmStorage {
         if version <= self.state.cleared {
             return Ok(());
         }
-        self.check_room(false)?;
+        self.check_room(DELETION_BYTES_MIN)?;
         let state = &mut self.state;
         state.floor = state.floor.max(version);
         state.cleared = version;

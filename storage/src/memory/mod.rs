@@ -11,7 +11,7 @@
 //! - A version at or below the floor does not create a record.
 //! - Each change updates the statistics, which are sums over the items in the table.
 //! - After a write that was not refused, memory is within the limit, unless the limit was lowered,
-//!   the write did not make the record larger, or it was a deletion.
+//!   the write did not make the record larger, or it was a deletion or a repair: see [`Reserve`].
 
 mod eviction;
 
@@ -29,8 +29,8 @@ use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, Wa
 
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, Patch,
-    ReadError, Record, Records, RemovalCause, Replicable, Reporting, Stats, Step, StoreEvent,
-    Ticket, Tombstones,
+    ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve, Stats, Step,
+    StoreEvent, Ticket, Tombstones,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -155,6 +155,17 @@ impl MemoryStorage {
             }
         } else if self.table.is_sparse() {
             self.table.compact(budget / COMPACTION_COST);
+        }
+    }
+
+    /// A tombstone for an unknown key frees nothing, so it has to fit into the reserve.
+    fn check_new_tombstone(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
+        let (used_bytes, needed_bytes) = (self.memory_bytes(), Table::item_bytes(mutation));
+        match self.memory_bytes_max {
+            Some(max_bytes) if used_bytes + needed_bytes > Reserve::limit(max_bytes) => {
+                Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes })
+            }
+            _ => Ok(()),
         }
     }
 
@@ -378,6 +389,9 @@ impl Records for MemoryStorage {
         let replaced = place.is_some_and(|place| is_live(self.table.item(place), now));
         let is_dead = mutation.expires_at.is_some_and(|expires_at| expires_at <= now);
         if mutation.value.is_none() || (is_dead && !is_kept) {
+            if is_kept && place.is_none() {
+                self.check_new_tombstone(mutation)?;
+            }
             self.apply_deletion(token, mutation, place);
         } else {
             if let Some(lfu) = &mut self.lfu
@@ -390,6 +404,26 @@ impl Records for MemoryStorage {
                 .map_err(|refusal| self.wait_for_room(refusal, &[token], now))?;
         }
         Ok(Applied::Won { replaced })
+    }
+
+    fn repair(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        reserve: Reserve,
+    ) -> Result<Applied, Error> {
+        let totals = self.table.totals();
+        // An estimate: the table does not count the memory of tombstones apart.
+        let empty = Mutation::new(&[], Some(&[]), mutation.version);
+        let overhead = totals.key_count * (Table::item_bytes(&empty) + Table::slot_bytes());
+        let live_bytes =
+            mutation.value.map(|_| totals.payload_bytes + overhead + Table::item_bytes(mutation));
+        let limit = self.memory_bytes_max;
+        self.memory_bytes_max = limit.filter(|max_bytes| !reserve.admits(live_bytes, *max_bytes));
+        let applied = self.apply(token, mutation, now);
+        self.memory_bytes_max = limit;
+        applied
     }
 
     fn patch(

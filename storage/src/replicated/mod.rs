@@ -29,15 +29,15 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::replication::{self, Busy, Context, Hold, Replica};
+use gridkv_cluster::replication::{self, Busy, Context, Hold, Replica, ReplicaState};
 use gridkv_cluster::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
 use self::store::{Followers, Lack, View};
 use crate::backend::{
-    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Storage,
-    StoreEvent, Ticket,
+    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
+    Storage, StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
 
@@ -87,6 +87,7 @@ pub struct Replicated<S> {
     held_count: u64,
     answers: VecDeque<Answer<S>>,
     followers: Followers,
+    refused_bytes: Option<u64>,
 }
 
 impl<S> Replicated<S> {
@@ -107,6 +108,7 @@ impl<S> Replicated<S> {
             held_count: 0,
             answers: VecDeque::new(),
             followers: Followers::default(),
+            refused_bytes: None,
         }
     }
 
@@ -262,6 +264,17 @@ impl<S> Replicated<S> {
         self.replica.promise_count()
     }
 
+    /// The bytes that the last write refused for lack of memory would have added; `None` if there was none.
+    #[must_use]
+    pub const fn refused_bytes(&self) -> Option<u64> {
+        self.refused_bytes
+    }
+
+    /// Sets [`Replicated::refused_bytes`], for a write that did not come from a coordinator.
+    pub const fn note_refused(&mut self, needed_bytes: u64) {
+        self.refused_bytes = Some(needed_bytes);
+    }
+
     /// True when the store has neither values nor tombstones.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -377,12 +390,15 @@ impl<S> Replicated<S> {
             return Ok((answer, None));
         }
         let mut lack = None;
+        let is_recovering = context.replica_state == ReplicaState::Behind;
         let mut view = View {
             store: &mut *self.store,
             now: context.wall,
             lack: &mut lack,
             promise_at: &mut self.promise_at,
             followers: &mut self.followers,
+            reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
+            refused_bytes: &mut self.refused_bytes,
         };
         match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
             Ok(answer) => {

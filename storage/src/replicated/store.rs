@@ -5,7 +5,7 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 use crate::backend::{
-    self, Accepted, Error, LogPosition, Observer, OnDisk, Storage, StoreEvent, Ticket,
+    self, Accepted, Error, LogPosition, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
 
@@ -52,6 +52,10 @@ pub(super) struct View<'a> {
     /// Log position of the last promise bound.
     pub(super) promise_at: &'a mut LogPosition,
     pub(super) followers: &'a mut Followers,
+    /// What a repair may use.
+    pub(super) reserve: Reserve,
+    /// See [`Replicated::refused_bytes`](super::Replicated::refused_bytes).
+    pub(super) refused_bytes: &'a mut Option<u64>,
 }
 
 impl View<'_> {
@@ -63,8 +67,28 @@ impl View<'_> {
             }
             Error::DiskFull => Reason::DiskFull,
             Error::LogFailed | Error::TooLarge { .. } => Reason::Failed,
-            Error::OutOfMemory { .. } => Reason::OutOfMemory,
+            Error::OutOfMemory { needed_bytes, .. } => {
+                *self.refused_bytes = Some(needed_bytes);
+                Reason::OutOfMemory
+            }
         })
+    }
+
+    /// Notifies the followers if the store has applied a mutation.
+    fn applied(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        result: Result<backend::Applied, Error>,
+    ) -> Result<Applied, Unready> {
+        match result {
+            Ok(backend::Applied::Won { replaced }) => {
+                self.followers.on_applied(token, mutation);
+                Ok(Applied::Won { replaced })
+            }
+            Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
+            Err(error) => Err(self.refused(error)),
+        }
     }
 }
 
@@ -95,14 +119,13 @@ impl Records for View<'_> {
     }
 
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
-        match self.store.apply(token, mutation, self.now) {
-            Ok(backend::Applied::Won { replaced }) => {
-                self.followers.on_applied(token, mutation);
-                Ok(Applied::Won { replaced })
-            }
-            Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
-            Err(error) => Err(self.refused(error)),
-        }
+        let result = self.store.apply(token, mutation, self.now);
+        self.applied(token, mutation, result)
+    }
+
+    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+        let result = self.store.repair(token, mutation, self.now, self.reserve);
+        self.applied(token, mutation, result)
     }
 
     fn promise(&mut self, through: Version) -> Result<(), Unready> {

@@ -1,11 +1,12 @@
-//! Tests of chosen cuts between nodes, without any other fault.
+//! Tests of chosen cuts between nodes and of full stores, without any other fault.
 
 use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::Change;
+use gridkv_storage::Eviction;
 
-use super::history::{Ending, Kind, Operation};
+use super::history::{Ending, Kind, Operation, wall_at};
 use super::network::USER_TIMEOUT;
 use super::options::{Backend, Faults, Layout, Options};
 use super::world::World;
@@ -16,11 +17,16 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// A cluster that has formed.
 fn formed(node_count: usize) -> World {
+    formed_on(node_count, Backend::Memory)
+}
+
+fn formed_on(node_count: usize, backend: Backend) -> World {
     let options = Options {
         node_count,
         layouts: vec![Layout { shards: 1, cores: 1 }; node_count],
         replica_count: 3,
-        backend: Backend::Memory,
+        backend,
+        repair_interval: Duration::from_secs(600),
         faults: Faults::default(),
         clock_spread: Duration::ZERO,
         drift_ppm: 0,
@@ -104,5 +110,34 @@ fn second_removal_loses_nothing_unless_accepted() {
         world.run_for(Duration::from_secs(30));
         let left = ask(&mut world, 0, Kind::Read, &written);
         assert_eq!(left.len() == written.len(), !accepts_loss, "{left:?} of {written:?}");
+    }
+}
+
+/// The limits differ, so the replicas stop at different keys. Nearly all keys expire.
+#[test]
+fn full_cluster_takes_writes_again() {
+    for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {
+        let mut world = formed_on(node_count, backend);
+        for (node, kibibytes) in world.nodes.iter_mut().zip([96, 128, 160, 112, 144]) {
+            for (_, store) in node.process.as_mut().expect("it runs").stores_mut() {
+                store.set_memory_limit(Some(kibibytes << 10), Eviction::Refuse);
+            }
+        }
+        let mut keys = 0..;
+        while !world.ledger.operations.iter().any(|it| it.ending == Ending::NotApplied) {
+            assert!(keys.start < 20_000, "no write is refused as not applied");
+            let soon = wall_at(world.now) + Duration::from_millis(200);
+            for key in keys.by_ref().take(200) {
+                let write = world.inspection(key % node_count, key, Kind::Write, Level::Quorum);
+                let expires_at = (key % 20 != 0).then_some(soon);
+                world.begin(Operation { value: b"v".to_vec(), expires_at, ..write });
+            }
+            world.run_for(Duration::from_millis(100));
+        }
+        world.run_for(Duration::from_secs(2));
+        let is_collected = |world: &World| world.running().all(|(_, it)| it.dead_count() == 0);
+        assert!(world.run_until(Duration::from_secs(60), is_collected), "{node_count} {backend:?}");
+        let keys: Vec<usize> = keys.take(100).collect();
+        assert_eq!(ask(&mut world, 0, Kind::Write, &keys), keys);
     }
 }

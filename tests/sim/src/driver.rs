@@ -264,7 +264,7 @@ impl Core {
 
     /// Starts to compare all copies with all peers.
     pub(crate) fn compare_all(&mut self, now: Instant) {
-        self.tell(|it, _| it.compare_all(now));
+        self.tell(|it, _| drop(it.repair(now, now.as_nanos())));
     }
 
     /// The standing of its copies.

@@ -10,6 +10,7 @@ use gridkv_core::error::Outcome;
 
 use crate::driver::Called;
 use crate::effect::End;
+use crate::world::WALL_START;
 
 /// Length of the name of a field. With three of them, changes of a hash travel as differences.
 const FIELD_BYTES: usize = 1_400;
@@ -103,6 +104,11 @@ impl Before {
     }
 }
 
+/// What a correct clock shows at this time.
+pub(super) fn wall_at(time: Instant) -> WallTime {
+    WallTime::from_millis(WALL_START) + time.saturating_since(Instant::ZERO)
+}
+
 /// A value as short text.
 pub(super) fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(&value[..value.len().min(40)]).replace("xxxx", "")
@@ -186,6 +192,11 @@ impl Operation {
         let expires_at = if keeps { before.expires_at } else { self.expires_at };
         let expires_at = expires_at.filter(|_| value.is_some());
         Some(Held { value, expires_at })
+    }
+
+    /// True when the value that the operation writes has expired at this true time.
+    pub(super) fn may_expire_by(&self, time: Instant) -> bool {
+        self.expires_at.is_some_and(|at| at <= wall_at(time))
     }
 
     /// True when the operation may have changed something.

@@ -19,7 +19,7 @@ use gridkv_cluster::member;
 use gridkv_cluster::topology::agreement::{Answer, Request};
 use gridkv_cluster::wire::message::{self, Message};
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
-use gridkv_cluster::{Instant, MemberId, Mutation, NodeId, Now, WallTime};
+use gridkv_cluster::{Instant, MemberId, Mutation, NodeId, Now};
 use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -123,11 +123,10 @@ impl Cluster {
                     && alive_count(status) == count
             });
         }
+        // The epoch keeps rising while tombstones are collected.
         let epoch = |member: &mut Member| member.status()["epoch"].as_u64();
-        until("all know the same topology", || {
-            let epochs: Vec<_> = self.members.iter_mut().map(epoch).collect();
-            epochs.iter().all(|it| *it == epochs[0])
-        });
+        let newest = self.members.iter_mut().map(epoch).max().flatten();
+        until("all know that topology", || self.members.iter_mut().all(|it| epoch(it) >= newest));
     }
 
     /// Waits until every node would serve a request at `quorum`: after a restart its links come up last.

@@ -173,7 +173,7 @@ impl Stage {
     }
 
     fn is_whole(&mut self) -> Result<(), String> {
-        let (running, mut epoch) = (self.running(), None);
+        let (running, mut first_epoch) = (self.running(), None);
         for place in &running {
             let member = self.member(*place);
             let (status, (code, why)) = (member.status(), member.program().page("/readyz/writes"));
@@ -182,7 +182,9 @@ impl Stage {
                 && status["moving"] == 0
                 && status["lacking"] == 0
                 && alive_count(&status) == running.len()
-                && *epoch.get_or_insert_with(|| status["epoch"].clone()) == status["epoch"];
+                // The epoch keeps rising while tombstones are collected.
+                && *first_epoch.get_or_insert_with(|| status["epoch"].as_u64())
+                    <= status["epoch"].as_u64();
             if !is_whole {
                 return Err(format!("{}: {why} {status}", member.name));
             }

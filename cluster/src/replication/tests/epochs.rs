@@ -120,7 +120,7 @@ fn former_replicas_writes_are_remembered_not_counted() {
     let written = ReplyKind::Written { replaced: false };
     script.reply(2, written, None);
     script.view(after.clone());
-    assert_eq!(script.last().0, [NodeId(4)], "who was not asked is asked");
+    assert_eq!(script.last().0, [1, 4, 3].map(NodeId), "all present replicas are asked");
     script.reply(1, written, None);
     assert!(!script.ends.contains_key(&op), "one of the two is no replica any more");
     script.reply(4, written, None);

@@ -1,7 +1,7 @@
 //! Removes tombstones once all members agree that no older write can arrive any more: see
 //! [`gridkv_cluster::topology::collection`].
 
-use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::collection::{Collection, Settled};
 use gridkv_cluster::{Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
@@ -18,16 +18,21 @@ pub(super) struct Collecting {
     /// all were looked at.
     at: Option<Token>,
     through: Version,
+    /// The round in which the last scan began.
+    round: u64,
     /// A report that is sent when the logs are durable up to these positions: a comparison has to
     /// survive a crash.
     telling: Option<(Settled, Vec<LogPosition>)>,
 }
 
 impl Replication {
-    /// Called when the members may have agreed on a later version.
-    pub(super) fn forget_through(&mut self, shards: &Shards, through: Version) {
-        if through > self.collecting.through {
-            self.collecting.through = through;
+    /// Scans for tombstones once per round. Even if the version has not risen, older records may have expired since.
+    pub(super) fn forget_through(&mut self, shards: &Shards, collection: &Collection) {
+        let has_risen = collection.collected() > self.collecting.through;
+        let is_due = collection.round != self.collecting.round && self.collecting.at.is_none();
+        if has_risen || is_due && self.collecting.through > Version::ZERO {
+            self.collecting.through = collection.collected();
+            self.collecting.round = collection.round;
             self.collecting.at = shards.ends().map(|(first, _)| first);
         }
     }

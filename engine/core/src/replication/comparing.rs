@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::anti_entropy::{self, AntiEntropyOutput, Compared, Stats, Stretch};
+use gridkv_cluster::anti_entropy::{
+    self, AntiEntropyOutput, Compared, Garbage, RepairProgress, Stats, Stretch,
+};
 use gridkv_cluster::wire::comparison::first_token;
 use gridkv_cluster::wire::message::{Ask, AskKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
@@ -28,6 +30,21 @@ impl anti_entropy::Versions for Versions<'_> {
 
     fn are_damaged(&self) -> bool {
         self.0.iter().any(Shard::is_damaged)
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.0.iter().any(Shard::is_full)
+    }
+
+    fn garbage(&self) -> Garbage {
+        let mut garbage = Garbage::default();
+        for shard in self.0.iter() {
+            let stats = shard.stats();
+            garbage.key_count += stats.key_count;
+            garbage.tombstone_count += stats.tombstone_count;
+            garbage.is_urgent |= shard.is_short_of_space();
+        }
+        garbage
     }
 }
 
@@ -72,9 +89,9 @@ impl Replication {
         has_work
     }
 
-    /// Starts to compare all copies with all peers.
-    pub fn compare_all(&mut self, now: Instant) {
-        self.anti_entropy.compare_all(now);
+    /// Starts the repair `id`, unless it has begun already, and returns its progress on this core.
+    pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
+        self.anti_entropy.repair(now, id)
     }
 
     /// Counters of this core's comparisons, since it was started.

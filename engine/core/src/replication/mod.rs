@@ -355,8 +355,8 @@ impl Replication {
     /// Sets the state of the cluster.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
-        let (cleared, collected) =
-            (state.topology.cleared(), state.topology.collection.collected());
+        let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
+        self.forget_through(shards, &state.topology.collection);
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
         shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
         self.state = Some(state);
@@ -365,7 +365,9 @@ impl Replication {
         self.refresh_view(now);
         self.clear_through(now, shards, cleared);
         self.forget_what_left(shards);
-        self.forget_through(shards, collected);
+        if is_collecting {
+            self.anti_entropy.join_round(now.at);
+        }
         self.run(now, shards);
     }
 

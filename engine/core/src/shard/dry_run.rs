@@ -160,9 +160,10 @@ impl Shard {
         Ok(record.map(|record| showing.show(key, record)))
     }
 
-    /// Notes that a deletion has found nothing. In a cluster, it must still win over writes that it did not see.
+    /// Notes that a deletion has found nothing, unless the command has written. In a cluster, it must still win
+    /// over writes that it did not see.
     #[cold]
-    pub(super) fn note_nothing_deleted(&mut self) {
+    pub(crate) fn note_nothing_deleted(&mut self) {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
             && matches!(dry_run.effect, Effect::Nothing)
         {

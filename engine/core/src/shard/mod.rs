@@ -17,6 +17,7 @@
 //! answer until then.
 
 pub(crate) mod dry_run;
+mod fullness;
 mod hashes;
 mod lacks;
 mod once;

@@ -270,7 +270,8 @@ impl Shard {
             Refused::Busy(ticket) => self.lacks.ticket(ticket),
             Refused::DiskFull => Error::DiskFull,
             Refused::LogFailed => Error::LogFailed,
-            Refused::OutOfMemory { used_bytes, max_bytes, .. } => {
+            Refused::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
+                self.replicated.note_refused(needed_bytes);
                 Error::OutOfMemory { used_bytes, max_bytes }
             }
             Refused::TooLarge { value_bytes, .. } => {

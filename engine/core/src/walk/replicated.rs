@@ -224,6 +224,7 @@ mod tests {
         topology.epoch = epoch;
         topology.slots[0].present = [owner].into_iter().collect();
         ClusterState {
+            is_collecting: false,
             placement: Arc::new(Placement::new(&topology)),
             topology: Arc::new(topology),
             own: Some(NodeId(1)),

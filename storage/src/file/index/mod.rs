@@ -317,6 +317,14 @@ impl Index {
         Some(known)
     }
 
+    /// Frees the spare capacity of the part that has this position, which would count against the memory limit.
+    pub(crate) fn shrink(&mut self, position: u64) {
+        let part = self.parts.at_mut(self.trie.leaf(position));
+        self.part_bytes -= part.bytes();
+        part.shrink();
+        self.part_bytes += part.bytes();
+    }
+
     /// Splits a part in two, whose prefixes have `depth` bits. They differ in the last one and have the others in common
     /// with the position `inside`. If the part's prefix was shorter by more than this bit, the prefixes in between get
     /// empty parts.

@@ -341,7 +341,7 @@ impl Part {
         }
     }
 
-    fn shrink(&mut self) {
+    pub(super) fn shrink(&mut self) {
         let bytes = allocation_bytes(self.entries.len() * size_of::<Entry>());
         self.entries.shrink_to(bytes / size_of::<Entry>());
         self.extras.shrink_to_fit();

@@ -121,6 +121,7 @@ impl<D: Disk> Log<D> {
         if self.has_ended || self.is_preparing {
             return;
         }
+        self.take_ballast();
         let (needs_spare, needs_free) = self.needs();
         if needs_spare && let Some(file) = self.take_free() {
             if let Some(small) = self.spare.take() {
@@ -136,7 +137,8 @@ impl<D: Disk> Log<D> {
     /// Returns whether a spare file is needed, and whether a free one is needed besides.
     pub(super) fn needs(&self) -> (bool, bool) {
         let Some(active) = &self.active else { return (true, false) };
-        let is_wanted = self.wanted_bytes.is_some();
+        // Writes are refused until the ballast is back.
+        let is_wanted = self.wanted_bytes.is_some() || (self.lacks_ballast() && self.lacks_file());
         let lacks_spare = self.spare.is_none_or(|spare| !self.suits(spare));
         let needs_spare = lacks_spare && (is_wanted || active.end > active.bytes / 8);
         // The free file is needed later, so that compaction may provide it.

@@ -31,6 +31,7 @@
 //! not durable after the whole interval, clients wait. So a crash loses only writes that were acknowledged
 //! within one interval before the last acknowledgement, whatever the load, and however slow the disk.
 
+mod ballast;
 mod closing;
 mod files;
 mod room;
@@ -116,10 +117,19 @@ pub(super) enum Refusal {
 pub(super) enum Priority {
     /// A client's write.
     Ordinary,
+    /// A value from another replica. It may use the [`ballast`].
+    Repair,
     /// A deletion.
     MakesRoom,
     /// A record moved by compaction, so that its old file can be freed.
     Compaction,
+}
+
+impl Priority {
+    /// True for records that make the live data larger.
+    const fn adds_data(self) -> bool {
+        matches!(self, Self::Ordinary | Self::Repair)
+    }
 }
 
 pub(super) struct Append<'a> {
@@ -204,6 +214,9 @@ pub(super) struct Log<D> {
     /// True while records are appended that belong together, and so into the open commit.
     is_joined: bool,
     pub(super) full_until: Option<Instant>,
+    /// A free file that client writes cannot use, and whether the log keeps one: see [`ballast`].
+    ballast: Option<FileId>,
+    pub(super) keeps_ballast: bool,
     /// Time of the next attempt to create a file, while files of this node are being removed; and since when there is none.
     coming_at: Option<Instant>,
     awaits_since: Option<Instant>,
@@ -284,6 +297,8 @@ impl<D: Disk> Log<D> {
             stated: (Version::ZERO, Version::ZERO),
             is_joined: false,
             full_until: None,
+            ballast: None,
+            keeps_ballast: false,
             coming_at: None,
             awaits_since: None,
             blocked_until: None,
@@ -430,12 +445,13 @@ impl<D: Disk> Log<D> {
 
     /// Moves on to the next segment, for a record of `bytes` bytes.
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), Refusal> {
+        self.release_ballast(priority);
         let spare = self.spare.filter(|_| self.may_roll(priority));
         let fits = |spare: &FileId| fits(self.file(*spare).bytes as usize, bytes);
         let Some(spare) = spare.filter(fits) else {
             self.wanted_bytes = Some(self.wanted_bytes.unwrap_or(0).max(bytes));
             // A deletion waits for the room that compaction is about to make.
-            let waits = priority != Priority::Ordinary && self.expects_room;
+            let waits = !priority.adds_data() && self.expects_room;
             let is_full = self.full_until.is_some() && !waits;
             return Err(if is_full { Refusal::Full } else { Refusal::Busy });
         };

@@ -18,7 +18,7 @@ impl<D: Disk> Log<D> {
         if priority != Priority::Compaction && self.is_late() {
             return Err(Refusal::Busy);
         }
-        if priority == Priority::Ordinary {
+        if priority.adds_data() {
             if self.queue_bytes > QUEUE_BYTES_MAX || self.credit == Some(0) {
                 return Err(Refusal::Busy);
             }
@@ -72,9 +72,10 @@ impl<D: Disk> Log<D> {
             Priority::MakesRoom if is_last && self.expects_room => bytes,
             Priority::MakesRoom if is_last => bytes - reserve_bytes(bytes),
             Priority::MakesRoom => 0,
-            Priority::Ordinary if is_last => bytes,
-            Priority::Ordinary if self.may_roll(priority) => 0,
-            Priority::Ordinary => reserve_bytes(bytes),
+            Priority::Ordinary if self.lacks_ballast() && self.lacks_file() => bytes,
+            Priority::Ordinary | Priority::Repair if is_last => bytes,
+            Priority::Ordinary | Priority::Repair if self.may_roll(priority) => 0,
+            Priority::Ordinary | Priority::Repair => reserve_bytes(bytes),
         }
     }
 
@@ -90,7 +91,9 @@ impl<D: Disk> Log<D> {
 
     /// True when appends of this priority may move on to the next segment.
     pub(super) fn may_roll(&self, priority: Priority) -> bool {
-        self.spare.is_some() && (priority == Priority::Compaction || !self.free.is_empty())
+        self.spare.is_some()
+            && (priority == Priority::Compaction || !self.free.is_empty())
+            && (priority != Priority::Ordinary || !self.lacks_ballast())
     }
 
     /// True when deletions have no room, and only compaction can make some.

@@ -105,9 +105,9 @@ impl<D: Disk> Log<D> {
             return true;
         }
         // Once for each commit. Deletions may take the last blocks.
-        if priority == Priority::Ordinary && self.open.is_none() {
+        if priority.adds_data() && self.open.is_none() {
             self.is_short = self.disk.lacks_room();
         }
-        self.is_short && priority == Priority::Ordinary
+        self.is_short && priority.adds_data()
     }
 }

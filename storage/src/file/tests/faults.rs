@@ -131,6 +131,37 @@ fn full_disk_takes_deletions_and_recovers() {
     rig.assert_holds(&model);
 }
 
+/// Repairs get about one file more than client writes, which do not use it before or afterwards.
+#[test]
+fn full_replica_has_room_for_repairs() {
+    let disk = SimulatedDisk::new(2, full(8));
+    let (mut rig, mut model) = (Rig::open_keeping(disk.clone()), BTreeMap::new());
+    fill_up(&mut rig, &mut model);
+    let mut number = 1_u32 << 20;
+    while number < (1 << 20) + SEGMENT_BYTES / 2_000 {
+        let key = number.to_be_bytes();
+        let mutation = Mutation::new(&key, Some(&[8; 1_000]), contract::version(number.into()));
+        match rig.store.repair(contract::token_of(&key), &mutation, rig.now, Reserve::Repair) {
+            Err(Error::Busy(ticket)) => rig.wait_for(ticket).unwrap(),
+            result => {
+                assert!(result.is_ok(), "{result:?}");
+                model.insert(key.to_vec(), vec![8; 1_000]);
+                number += 1;
+            }
+        }
+    }
+    rig.commit();
+    assert_eq!(rig.write(b"new", Some(b"value"), None), Err(Error::DiskFull));
+
+    disk.set_faults(Faults::NONE);
+    (0..100).for_each(|_| rig.turn_after(Duration::from_millis(100)));
+    rig.set(b"new", b"value");
+    model.insert(b"new".to_vec(), b"value".to_vec());
+    rig.commit();
+    disk.crash();
+    rig.reopen(disk).assert_holds(&model);
+}
+
 /// A failed creation of a file is not retried when the file is not needed any more.
 #[test]
 fn log_that_was_full_lets_its_core_rest() {

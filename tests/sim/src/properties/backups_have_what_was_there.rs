@@ -3,7 +3,7 @@
 
 use super::{cleared, is_kept, operations_on};
 use crate::clients::key_of;
-use crate::history::{Ending, Kind, Operation};
+use crate::history::{Ending, Kind, Operation, wall_at};
 use crate::world::World;
 
 pub(super) fn backups_have_what_was_there(world: &mut World) {
@@ -42,7 +42,9 @@ pub(super) fn backups_have_what_was_there(world: &mut World) {
                 let is_newer =
                     it.written().map_or_else(|| it.is_uncertain(), |version| version >= newest);
                 it.may_have_written()
-                    && (it.expires_at.is_some() || (it.kind == Kind::Delete && is_newer))
+                    && (it.expires_at.is_some_and(|at| {
+                        at <= backup.cut.wall().max(wall_at(backup.ended + world.options.drift_max))
+                    }) || (it.kind == Kind::Delete && is_newer))
             };
             let is_there = found.map_or_else(
                 || cleared(world) >= newest || operations.iter().any(may_end),

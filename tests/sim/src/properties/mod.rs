@@ -8,6 +8,7 @@ pub mod backups_have_what_was_there;
 pub mod changes_of_members_end;
 pub mod deletions_outlast_late_writes;
 pub mod increments_add_up;
+pub mod later_writes_win;
 pub mod linearizable_keys_have_linearizable_histories;
 pub mod members_that_are_behind_do_not_vote;
 pub mod memory_stays_bounded;
@@ -61,6 +62,7 @@ pub(super) fn check(world: &mut World) {
     a_version_names_one_value::a_version_names_one_value(world);
     quorum_reads_see_acknowledged_writes::quorum_reads_see_acknowledged_writes(world);
     acknowledged_writes_survive::acknowledged_writes_survive(world);
+    later_writes_win::later_writes_win(world);
     nothing_deleted_comes_back::nothing_deleted_comes_back(world);
     no_flush_removes_what_came_after_it::no_flush_removes_what_came_after_it(world);
     a_flush_removes_what_was_there::a_flush_removes_what_was_there(world);

@@ -2,11 +2,11 @@
 //! acknowledgement, returns that write or a newer one, unless too many replicas have lost their
 //! stores.
 
-use gridkv_cluster::{Instant, Version, WallTime};
+use gridkv_cluster::Version;
 
 use super::{cleared, do_meet, forgotten, is_kept, operations_on, reach};
 use crate::history::{Ending, Operation};
-use crate::world::{WALL_START, World};
+use crate::world::World;
 
 pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
     let mut compared = 0;
@@ -21,9 +21,7 @@ pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
 
 /// True when the written value may have expired by some node's clock when the read ended.
 fn has_ended(world: &World, write: &Operation, read: &Operation) -> bool {
-    let end = read.completed.unwrap_or(read.invoked).saturating_since(Instant::ZERO);
-    let late = WallTime::from_millis(WALL_START) + end + world.options.drift_max;
-    write.expires_at.is_some_and(|at| at <= late)
+    write.may_expire_by(read.completed.unwrap_or(read.invoked) + world.options.drift_max)
 }
 
 /// Checks the reads with this reach. Returns their number.

@@ -37,7 +37,8 @@ fn lasts(world: &World, operations: &[&Operation], walk: &Walk) -> bool {
         // A change keeps the expiry that it finds.
         it.invoked < walk.ended
             && it.may_have_written()
-            && (it.expires_at.is_some() || (it.kind == Kind::Delete && is_newer))
+            && (it.may_expire_by(walk.ended + world.options.drift_max)
+                || (it.kind == Kind::Delete && is_newer))
     };
     version > cleared(world)
         && !operations.iter().any(may_remove)

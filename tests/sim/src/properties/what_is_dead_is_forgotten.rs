@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::world::World;
 
-/// Time limit for that, with frequent comparisons.
+/// Time limit for that, whatever the repair interval.
 const FORGOTTEN_MAX: Duration = Duration::from_secs(90);
 
 pub(crate) fn what_is_dead_is_forgotten(world: &mut World) {
-    let is_wild = world.options.faults.wild_jump.is_some();
-    if world.options.repair_interval > Duration::from_secs(2) || is_wild {
+    // A version from a clock that was far ahead stays until its time comes.
+    if world.options.faults.wild_jump.is_some() {
         return;
     }
     let before = dead_count(world);

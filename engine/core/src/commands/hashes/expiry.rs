@@ -161,7 +161,9 @@ fn get_and_expire(
 
 /// `HGETDEL key FIELDS count field ...`
 pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
-    get_and_expire(call, only_fields(&call.arguments[2..])?, Some(Some(WallTime::EPOCH)))
+    get_and_expire(call, only_fields(&call.arguments[2..])?, Some(Some(WallTime::EPOCH)))?;
+    call.shard.note_nothing_deleted();
+    Ok(())
 }
 
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`

@@ -1,0 +1,104 @@
+//! Comparisons ahead of their schedule: for an operator's repair, or for a round of garbage collection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::AntiEntropy;
+use super::section::Peer;
+use crate::model::NodeId;
+use crate::time::Instant;
+use crate::wire::message::Reason;
+
+/// Number of repairs whose start is remembered.
+const REPAIR_COUNT_MAX: usize = 16;
+/// A repair gives a peer up when comparisons with it fail, and none has succeeded for this long.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
+/// The reason why a replica may still differ from a peer after a repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// The peer cannot be reached.
+    Unreachable,
+    /// This node's store refuses records of the peer.
+    Refused(Reason),
+    /// The comparison fails repeatedly for another reason.
+    Failing,
+}
+
+/// The state of a repair on one core. It has succeeded when nothing is pending and there is no obstacle.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RepairProgress {
+    /// Comparisons that may still succeed.
+    pub pending_count: usize,
+    /// Peers with comparisons that were given up, and why.
+    pub obstacles: BTreeSet<(NodeId, Obstacle)>,
+}
+
+impl AntiEntropy {
+    /// Compares all sections with all peers, unless the repair `id` has begun already. Returns its progress.
+    /// Takes time linear in the number of sections.
+    pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
+        let known = self.repairs.iter().find(|(known, _)| *known == id).map(|(_, at)| *at);
+        let since = known.unwrap_or(now);
+        if known.is_none() {
+            self.repairs.truncate(REPAIR_COUNT_MAX - 1);
+            self.repairs.push_front((id, now));
+            let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
+            peers.for_each(|peer| peer.failed_count = 0);
+        }
+        // Also at later calls: comparisons no longer count once their replicas have changed.
+        self.want_since(now, since);
+        let mut by_node = BTreeMap::<NodeId, Vec<&Peer>>::new();
+        for peer in self.sections.iter().flat_map(|it| &it.peers).filter(|peer| !peer.is_gone) {
+            by_node.entry(peer.node).or_default().push(peer);
+        }
+        let mut progress = RepairProgress::default();
+        for (node, peers) in by_node {
+            let pending_count = peers.iter().filter(|it| !it.is_compared_since(since)).count();
+            let is_reachable = self.view.as_ref().is_some_and(|it| it.reachable.contains(&node));
+            let succeeded_at =
+                peers.iter().filter_map(|it| it.compared_at).fold(since, Instant::max);
+            let is_stalled = now.saturating_since(succeeded_at) > STALL_MAX
+                && peers.iter().any(|it| it.failed_count > 0);
+            // A comparison succeeds without records that are too far ahead, and without skipped tombstones.
+            let tried =
+                peers.iter().filter(|it| it.failed_count > 0 || it.is_compared_since(since));
+            let refusal = tried.filter_map(|it| it.refusal).find(|reason| {
+                matches!(reason, Reason::OutOfMemory | Reason::DiskFull | Reason::Drift)
+            });
+            let obstacle = match refusal {
+                Some(reason) => Some(Obstacle::Refused(reason)),
+                None if pending_count == 0 => None,
+                None if !is_reachable => Some(Obstacle::Unreachable),
+                None => is_stalled.then_some(Obstacle::Failing),
+            };
+            match obstacle {
+                Some(obstacle) => _ = progress.obstacles.insert((node, obstacle)),
+                None => progress.pending_count += pending_count,
+            }
+        }
+        progress
+    }
+
+    /// Asks for a comparison of each section with each peer that begins at or after `since`.
+    pub(super) fn want_since(&mut self, now: Instant, since: Instant) {
+        self.wanted_since = self.wanted_since.max(Some(since));
+        self.expedite(now);
+        self.schedule();
+    }
+
+    /// Makes the wanted comparisons due, except those that pause after a failure.
+    pub(super) fn expedite(&mut self, now: Instant) {
+        let Some(since) = self.wanted_since.take() else { return };
+        let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
+        for peer in peers.filter(|peer| !peer.is_compared_since(since) && !peer.is_gone) {
+            self.wanted_since = Some(since);
+            if peer.failed_count == 0 {
+                peer.due_at = peer.due_at.min(now);
+            }
+        }
+        if self.wanted_since.is_none() {
+            self.round.look_at = self.round.look_at.map(|at| at.min(now));
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! A core's part in the rounds of [tombstone garbage collection](crate::topology::collection): when to compare
+//! all sections, and when to report that.
+//!
+//! Without tombstones a round takes one repair interval, and costs no extra comparison. A core that has
+//! tombstones compares early and reports; the other cores and members join when they see the report.
+//!
+//! The pause before an early round is a multiple of the time that the comparisons of the last one took. That
+//! bounds their share of the time, whatever the size of the stores and the latency of the network.
+
+use std::time::Duration;
+
+use super::{AntiEntropy, AntiEntropyOutput, TELL, Versions, before};
+use crate::model::Timestamp;
+use crate::time::{Instant, Now};
+
+/// Shortest pause before a round.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Shortest pause per member: each one's report is a change of the topology.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
+/// The pause is at least this multiple of the last round's work, unless space is short.
+const WORK_FACTOR_MIN: u64 = 4;
+/// Longest pause per record. In a small store, the work is waiting for the network, which costs nothing.
+const PAUSE_PER_RECORD: Duration = Duration::from_micros(100);
+/// Fewer tombstones count as this many, so that the last ones of a small store do not linger.
+const TOMBSTONE_COUNT_MIN: u64 = 10_000;
+
+/// What garbage collection would free in a core's stores.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Garbage {
+    /// Keys with a value.
+    pub key_count: u64,
+    /// Deleted keys, and expired ones whose values were freed.
+    pub tombstone_count: u64,
+    /// True when memory or disk space is running out.
+    pub is_urgent: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Round {
+    number: u64,
+    /// Time at which this node heard of the round.
+    begun_at: Instant,
+    /// All writes up to this timestamp had arrived by then.
+    floor: Timestamp,
+    /// Time of the next check whether to compare, or to report.
+    pub(super) look_at: Option<Instant>,
+    /// True once the comparisons of this round were asked for.
+    is_active: bool,
+    /// Time that these comparisons have taken, and those of the round before.
+    work: Duration,
+    last_work: Duration,
+}
+
+impl Round {
+    /// Adds the time of a successful comparison.
+    pub(super) fn count_work(&mut self, took: Duration) {
+        if self.is_active {
+            self.work += took;
+        }
+    }
+}
+
+impl Garbage {
+    /// The pause between the start of a round and its comparisons; `None` without tombstones.
+    fn pause(self, last_work: Duration, member_count: usize) -> Option<Duration> {
+        let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
+        let factor = if self.is_urgent { 1 } else { keys_per_tombstone.max(WORK_FACTOR_MIN) };
+        let times =
+            |time: Duration, count| time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        let by_size = times(PAUSE_PER_RECORD, self.key_count + self.tombstone_count);
+        let by_work = times(last_work, factor).min(by_size);
+        let by_members = times(PAUSE_PER_MEMBER, member_count as u64);
+        (self.tombstone_count > 0).then(|| by_work.max(by_members).max(PAUSE_MIN))
+    }
+}
+
+impl AntiEntropy {
+    /// Takes the number of the present round from a new topology.
+    pub(super) fn follow_round(&mut self, now: Now, number: u64) {
+        if self.round.number != number {
+            self.round = Round {
+                number,
+                begun_at: now.at,
+                floor: before(now.timestamp(), self.config.drift_max),
+                look_at: Some(now.at + PAUSE_MIN),
+                is_active: false,
+                work: Duration::ZERO,
+                last_work: self.round.work,
+            };
+        }
+    }
+
+    /// Begins the comparisons of the present round, since another core or member has finished its own.
+    pub fn join_round(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.round.is_active, true) {
+            self.want_since(now, self.round.begun_at);
+        }
+    }
+
+    /// Begins the comparisons of the round when they are due, and reports when all have succeeded.
+    pub(super) fn look_at_round(&mut self, now: Now, versions: &impl Versions) {
+        let view = self.view.clone().filter(|view| view.own.is_some());
+        if let Some(view) = view.filter(|_| !self.is_lacking) {
+            if !self.round.is_active {
+                let pause =
+                    versions.garbage().pause(self.round.last_work, view.topology.members.len());
+                let pause = pause.unwrap_or(Duration::MAX).min(self.config.interval);
+                if now.at.saturating_since(self.round.begun_at) >= pause {
+                    self.join_round(now.at);
+                }
+            }
+            let mut peers = self.sections.iter().flat_map(|it| &it.peers);
+            if self.round.is_active && peers.all(|it| it.is_compared_since(self.round.begun_at)) {
+                // The clock may have been wrong at the start of the round, or now.
+                let floor = self.round.floor.min(before(now.timestamp(), self.config.drift_max));
+                self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
+            }
+        }
+        self.round.look_at = Some(now.at + TELL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_follows_cost_benefit_and_urgency() {
+        let pause = |key_count, tombstone_count, is_urgent, member_count| {
+            let garbage = Garbage { key_count, tombstone_count, is_urgent };
+            garbage.pause(Duration::from_secs(2), member_count).map(|it| it.as_secs())
+        };
+        assert_eq!(pause(1_000, 0, true, 3), None);
+        assert_eq!(pause(1_000, 1, false, 3), Some(1));
+        assert_eq!(pause(1_000, 100_000, false, 3), Some(8));
+        assert_eq!(pause(1_000_000, 20_000, false, 3), Some(100));
+        assert_eq!(pause(1_000_000, 20_000, true, 3), Some(2));
+        assert_eq!(pause(1_000, 1_000, true, 300), Some(30));
+    }
+}

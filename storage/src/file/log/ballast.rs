@@ -1,0 +1,35 @@
+//! The ballast: a free file that a replica's log sets aside for repairs on a full disk.
+//!
+//! Replicas whose disks fill up stop at different writes. Until they are equal again, no tombstone is collected, and
+//! nothing makes room. So repairs and deletions may release the ballast, and client writes wait until it is restored.
+
+use super::{Log, Priority};
+use crate::disk::Disk;
+
+impl<D: Disk> Log<D> {
+    /// True when the log should have a ballast and has none.
+    pub(super) fn lacks_ballast(&self) -> bool {
+        self.keeps_ballast && self.ballast.is_none()
+    }
+
+    /// Sets the largest free file aside, once the next segment is ready.
+    pub(super) fn take_ballast(&mut self) {
+        if !self.keeps_ballast || self.spare.is_none() {
+            return;
+        }
+        let bytes = |file| self.file(file).bytes;
+        let largest = (0..self.free.len()).max_by_key(|at| bytes(self.free[*at]));
+        if let Some(at) = largest.filter(|at| self.ballast.map(bytes) < Some(bytes(self.free[*at])))
+        {
+            let smaller = self.ballast.replace(self.free.swap_remove(at));
+            self.free.extend(smaller);
+        }
+    }
+
+    /// Adds the ballast to the free files, if an append of this priority needs it and no file can be created.
+    pub(super) fn release_ballast(&mut self, priority: Priority) {
+        if priority != Priority::Ordinary && self.lacks_file() && !self.may_roll(priority) {
+            self.free.extend(self.ballast.take());
+        }
+    }
+}

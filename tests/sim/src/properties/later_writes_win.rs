@@ -1,0 +1,103 @@
+//! After a write at a majority was acknowledged, no read that meets it sees the effect of an earlier operation.
+//!
+//! "Earlier" is real time, as clients see it: this property never looks at a version. A check by versions
+//! accepts a later write that got the smaller one.
+
+use super::{do_meet, is_kept, operations_on, reach};
+use crate::history::{Ending, Kind, Operation};
+use crate::world::World;
+use gridkv_cluster::Instant;
+use gridkv_cluster::replication::Level;
+
+pub(super) fn later_writes_win(world: &mut World) {
+    let checked = check(world, Kind::Write);
+    world.report.add("checked: reads after overwrites", checked);
+}
+
+/// Checks each read against the last acknowledged operation of this kind before it. Returns their number.
+pub(super) fn check(world: &World, kind: Kind) -> u64 {
+    let mut checked = 0;
+    for key in 0..world.options.key_count {
+        let operations = operations_on(world, key);
+        let overwrites = |it: &&Operation| {
+            let is_majority = do_meet(world, reach(world, it), reach(world, it));
+            it.kind == kind && is_acknowledged(it) && is_majority && is_kept(world, it, it.needed)
+        };
+        let overwrites: Vec<&Operation> = operations.iter().copied().filter(overwrites).collect();
+        for read in &operations {
+            let Ending::Found(found) = &read.ending else { continue };
+            let is_seen = |it: &&&Operation| {
+                has_ended_by(it, read.invoked)
+                    && do_meet(world, reach(world, it), reach(world, read))
+            };
+            let Some(later) = overwrites.iter().rfind(is_seen) else { continue };
+            checked += 1;
+            match found.as_ref().and_then(|(_, value)| value.as_deref()) {
+                Some(value) => check_value(world, &operations, later, read, value),
+                None if kind == Kind::Write => check_absence(world, &operations, later, read),
+                None => {}
+            }
+        }
+    }
+    checked
+}
+
+/// No part of the value is from an operation before `later`.
+fn check_value(
+    world: &World,
+    all: &[&Operation],
+    later: &Operation,
+    read: &Operation,
+    value: &[u8],
+) {
+    // Appends make a value of several parts, of which the first is the oldest.
+    let first = value.split_inclusive(|byte| *byte == b',').next().unwrap_or_default();
+    let mut sources = all.iter().filter(|it| it.value == first && it.may_have_written()).peekable();
+    if let Some(source) = sources.peek().copied() {
+        assert!(
+            !sources.all(|it| precedes(world, it, later)),
+            "an earlier write has won:\n{source:?}\n{later:?}\n{read:?}"
+        );
+    }
+}
+
+/// Something may have removed the value of `later`.
+fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Operation) {
+    let end = read.completed.unwrap_or(read.invoked);
+    let may_remove = |it: &&Operation| {
+        let removes = it.kind == Kind::Delete || it.expires_at.is_some();
+        removes && it.may_have_written() && it.invoked <= end && !precedes(world, it, later)
+    };
+    let may_be_flushed = world.watch.flushes.iter().any(|flush| {
+        flush.begun <= end && flush.done().is_none_or(|(replied, _)| replied >= later.invoked)
+    });
+    let is_wild = world.options.faults.wild_jump.is_some();
+    assert!(
+        all.iter().any(may_remove) || may_be_flushed || is_wild && !world.watch.flushes.is_empty(),
+        "a write has lost to an earlier deletion:\n{later:?}\n{read:?}"
+    );
+}
+
+/// True when `consistency.md` promises that `later` wins over `earlier`.
+fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
+    let do_meet = do_meet(world, reach(world, earlier), reach(world, later));
+    if is_acknowledged(earlier) && do_meet && is_kept(world, earlier, earlier.needed) {
+        return has_ended_by(earlier, later.invoked);
+    }
+    // A plain write that is unknown, or on too few replicas, is ordered by the clocks.
+    let is_plain = earlier.kind == Kind::Write && earlier.level != Level::Linearizable;
+    let is_long_before =
+        earlier.completed.is_some_and(|at| at + world.options.drift_max < later.invoked);
+    is_plain
+        && is_long_before
+        && world.options.faults.wild_jump.is_none()
+        && is_kept(world, earlier, 1)
+}
+
+fn is_acknowledged(operation: &Operation) -> bool {
+    matches!(operation.ending, Ending::Acknowledged(_))
+}
+
+fn has_ended_by(operation: &Operation, time: Instant) -> bool {
+    operation.completed.is_some_and(|at| at < time)
+}

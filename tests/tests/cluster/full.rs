@@ -1,0 +1,91 @@
+//! Clusters at `--max-memory`: they report it, and recover once the live data fits.
+
+use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::program::{Ended, command, run};
+use gridkv_tests::until;
+use serde_json::Value;
+
+/// Writes new keys until one is refused with `OOM`. Returns that key.
+fn fill(client: &mut Client) -> String {
+    let value = "v".repeat(1_000);
+    let mut keys = (0..10_000).map(|number| format!("key{number}"));
+    let is_refused = |key: &String| client.say(&format!("SET {key} {value}")).contains("OOM ");
+    keys.find(is_refused).expect("the memory becomes full")
+}
+
+fn repair(cluster: &mut Cluster, at: usize) -> Ended {
+    run(command(&["repair", "--admin", &cluster.members[at].program().admin.to_string()]))
+}
+
+#[test]
+fn full_cluster_reports_it_and_restarts() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 2MiB"));
+    let refused = fill(&mut cluster.members[0].connect());
+    for member in &mut cluster.members {
+        assert_eq!(member.program().page("/readyz/writes").0, 503);
+        assert_eq!(member.program().page("/readyz").0, 200);
+        assert_eq!(member.status()["verdict"], "degraded");
+        member.wait_for_log(&["the memory is full"]);
+    }
+    // It takes its data back even if that no longer fits.
+    cluster.members[2].kill();
+    cluster.members[2].set("--max-memory", "1MiB");
+    cluster.members[2].start();
+    cluster.wait_until_ready();
+    cluster.members[2].connect().ask("CONFIG SET maxmemory 2097152");
+
+    let mut client = cluster.members[1].connect_at("all");
+    client.ask_all((0..400).map(|number| format!("DEL key{number}")));
+    until("there is room again", || cluster.members[0].program().page("/readyz/writes").0 == 200);
+    assert!(repair(&mut cluster, 0).status.success());
+    assert_eq!(client.say(&format!("EXISTS {refused}")), client.say("EXISTS absent"));
+    assert_eq!(client.ask("SET new value"), ok());
+}
+
+/// The default repair interval is ten minutes.
+#[test]
+fn expired_keys_leave_without_a_repair_interval() {
+    let mut cluster = Cluster::planned(3, &Spec::memory());
+    cluster.members.iter_mut().for_each(|member| member.set("--cores", "2"));
+    cluster.start_all();
+    let mut client = cluster.members[0].connect_at("all");
+    // With one hash tag, the other core of each node has nothing to collect.
+    client.ask_all((0..100).map(|number| format!("SET {{tag}}{number} value PX 50")));
+    let is_empty = |status: &Value| {
+        let mut shards = status["shards"].as_array().unwrap().iter();
+        shards.all(|shard| shard["keys"] == 0 && shard["tombstones"] == 0)
+    };
+    // Each report of a member is a new epoch.
+    for member in &mut cluster.members {
+        let mut status = member.status();
+        for _ in 0..60 {
+            let epoch = status["epoch"].clone();
+            status = member
+                .wait_for_status("collection goes on", |it| it["epoch"] != epoch || is_empty(it));
+        }
+        assert!(is_empty(&status), "{status}");
+    }
+}
+
+#[test]
+fn repair_fails_while_replicas_differ() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    assert_eq!(cluster.members[2].connect().ask("CONFIG SET maxmemory 1048576"), ok());
+    let mut client = cluster.members[0].connect();
+    let value = "v".repeat(10_000);
+    for reply in client.ask_all((0..200).map(|number| format!("SET key{number} {value}"))) {
+        assert_eq!(text(&reply), "OK");
+    }
+    // The node that is asked lacks nothing itself.
+    let ended = repair(&mut cluster, 0);
+    assert!(!ended.status.success() && ended.err.contains("its memory is full"), "{}", ended.err);
+
+    assert_eq!(cluster.members[2].connect().ask("CONFIG SET maxmemory 0"), ok());
+    assert!(repair(&mut cluster, 0).status.success());
+    let shards = cluster.members[2].status()["shards"].as_array().unwrap().clone();
+    assert_eq!(shards.iter().map(|shard| shard["keys"].as_u64().unwrap()).sum::<u64>(), 200);
+
+    cluster.members[1].kill();
+    assert!(!repair(&mut cluster, 0).status.success(), "a member is missing");
+}

@@ -1,0 +1,53 @@
+//! A write or a deletion wins over the writes before it, through whichever nodes they came.
+
+use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::program::{command, run};
+
+#[test]
+fn later_write_through_another_node_wins() {
+    let mut cluster = Cluster::start(5, &Spec::memory());
+    let mut clients: Vec<Client> = cluster.members.iter_mut().map(|it| it.connect()).collect();
+    for number in 0..500 {
+        let (first, second) = (number % 5, (number + 1 + number / 5 % 4) % 5);
+        assert_eq!(clients[first].ask(&format!("SET key{number} old")), ok());
+        assert_eq!(clients[second].ask(&format!("SET key{number} new")), ok());
+        assert_eq!(clients[first].ask(&format!("GET key{number}")), bulk("new"));
+    }
+}
+
+#[test]
+fn deletion_wins_over_a_write_on_one_replica() {
+    let mut cluster = Cluster::start(3, &Spec::file());
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    let mut client = cluster.members[0].connect_at("one");
+    for key in ["a", "b", "c", "d", "kept"] {
+        assert_eq!(client.ask(&format!("SET {key} token")), ok());
+    }
+    cluster.members[0].kill();
+    cluster.members[1].launch();
+    cluster.members[2].launch();
+    cluster.members[1].wait_until_ready();
+    cluster.members[2].wait_until_ready();
+    let mut client = cluster.members[1].connect();
+    let script = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", "d"];
+    for request in [&["DEL", "a"][..], &["UNLINK", "b"], &["GETDEL", "c"], &script] {
+        gridkv_tests::until("two replicas serve", || {
+            client.send(request);
+            !client.reply_bytes().starts_with(b"-")
+        });
+    }
+    // A command that deletes nothing by intent must not cover the write.
+    client.ask("EXPIRE kept 1000");
+
+    cluster.members[0].start();
+    cluster.wait_until_ready();
+    let admin = cluster.members[1].program().admin.to_string();
+    gridkv_tests::until("all replicas are equal", || {
+        run(command(&["repair", "--admin", &admin])).status.success()
+    });
+    let mut client = cluster.members[0].connect_at("all");
+    assert_eq!(client.say("EXISTS a b c d"), client.say("EXISTS absent"));
+    assert_eq!(client.ask("GET kept"), bulk("token"));
+}
