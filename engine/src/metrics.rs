@@ -55,12 +55,13 @@ impl Totals {
     }
 
     /// Memory that the node accounts for, in bytes: the program as it was after its start, records,
-    /// index, clients, waiting requests, and the buffers of rings and logs.
+    /// index, fragmentation of the stores, clients, waiting requests, and the buffers of rings and logs.
     pub(crate) fn used_bytes(&self) -> u64 {
         let rings = self.cores.len() as u64 * crate::node::ring_bytes();
         let logs = self.all.log.map_or(0, |log| log.buffer_bytes);
         let clients = self.all.client_bytes + self.all.copied_bytes;
-        self.startup_bytes + self.all.store.memory_bytes + clients + rings + logs
+        let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
+        self.startup_bytes + stores + clients + rings + logs
     }
 
     /// Resident bytes of the process when the node had started, without those of recovered records.

@@ -16,6 +16,9 @@ pub struct Stats {
     pub payload_bytes: u64,
     /// Memory of records and index, allocator rounding included.
     pub memory_bytes: u64,
+    /// Physical memory that the store holds in addition, in bytes: gaps between records, and free pages kept for reuse.
+    /// It does not count against the memory limit.
+    pub fragmentation_bytes: u64,
     /// Lookups with a value, since the last reset.
     pub hit_count: u64,
     /// Lookups without a value, since the last reset.
@@ -38,6 +41,7 @@ impl Stats {
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;
+        self.fragmentation_bytes += other.fragmentation_bytes;
         self.hit_count += other.hit_count;
         self.miss_count += other.miss_count;
         self.shared_read_count += other.shared_read_count;

@@ -237,6 +237,7 @@ impl<D: Disk> Log for FileStorage<D> {
         self.compact();
         self.scrub();
         self.go_on_walking();
+        self.cache.turn(now);
         if self.is_giving_way {
             self.give_way(0, self.now);
         }
@@ -248,7 +249,8 @@ impl<D: Disk> Log for FileStorage<D> {
     fn turn_due_at(&self) -> Option<Instant> {
         let has_room = self.reads.wants_room() && self.log.takes_more();
         let room = (has_room || self.walks.is_selecting()).then(|| self.log.now());
-        let background = [self.compaction_due_at(), self.scrub.due_at(), self.way_due_at()];
+        let cache = self.cache.turn_due_at().map(|_| self.log.now());
+        let background = [self.compaction_due_at(), self.scrub.due_at(), self.way_due_at(), cache];
         [self.log.due_at(), room].into_iter().chain(background).flatten().min()
     }
 
@@ -575,6 +577,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             },
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
+            fragmentation_bytes: self.cache.fragmentation_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
             shared_read_count: 0,

@@ -180,7 +180,8 @@ impl Records for LsmStorage {
 }
 
 impl Log for LsmStorage {
-    fn turn(&mut self, _: Instant) {
+    fn turn(&mut self, now: Instant) {
+        self.cache.turn(now);
         self.reap();
         self.go_on_clearing(CLEARED_PER_TURN);
         self.send_batch();
@@ -196,7 +197,7 @@ impl Log for LsmStorage {
         let can_write = !self.is_writing && !self.has_failed;
         let has_work = can_write && (self.must_sync || !self.pending.is_empty());
         let is_due = has_work || self.loads.has_ready() || self.clearing_from.is_some();
-        is_due.then_some(Instant::ZERO)
+        is_due.then_some(Instant::ZERO).or_else(|| self.cache.turn_due_at())
     }
 
     fn appended(&self) -> LogPosition {
@@ -515,6 +516,7 @@ impl Keyspace for LsmStorage {
             tombstone_count,
             payload_bytes,
             memory_bytes: self.memory_bytes(),
+            fragmentation_bytes: self.cache.fragmentation_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
             shared_read_count: 0,

@@ -169,6 +169,14 @@ impl MemoryStorage {
         }
     }
 
+    /// The background part of [`Self::reclaim`], which may also make a system call.
+    fn reclaim_in_turn(&mut self) {
+        self.reclaim(RECLAIMED_PER_TURN);
+        if self.table.has_excess() {
+            self.table.purge_step();
+        }
+    }
+
     /// Applies a winning mutation without a value.
     fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, place: Option<Place>) {
         match (self.tombstones, place) {
@@ -309,7 +317,7 @@ impl MemoryStorage {
     /// [`TRIMMED_PER_CALL`]. Before that, frees memory of cleared tables. Returns true when another
     /// call would drop or free more.
     pub(crate) fn trim(&mut self, bytes: u64, now: WallTime) -> bool {
-        self.reclaim(RECLAIMED_PER_TURN);
+        self.reclaim_in_turn();
         if !self.demolitions.is_empty() {
             return true;
         }
@@ -321,14 +329,20 @@ impl MemoryStorage {
         self.memory_bytes() > bytes
     }
 
-    /// True when [`Self::reclaim`] has work to do.
+    /// True when [`Self::reclaim_in_turn`] has work to do.
     fn is_reclaiming(&self) -> bool {
-        !self.demolitions.is_empty() || self.table.is_sparse()
+        !self.demolitions.is_empty() || self.table.is_sparse() || self.table.has_excess()
     }
 
     /// Memory of the store, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.memory_bytes()
+    }
+
+    /// See [`Stats::fragmentation_bytes`].
+    pub(crate) fn fragmentation_bytes(&self) -> u64 {
+        let cleared: u64 = self.demolitions.iter().map(Demolition::fragmentation_bytes).sum();
+        self.table.fragmentation_bytes() + cleared
     }
 }
 
@@ -475,7 +489,7 @@ impl Records for MemoryStorage {
 
 impl Log for MemoryStorage {
     fn turn(&mut self, _: Instant) {
-        self.reclaim(RECLAIMED_PER_TURN);
+        self.reclaim_in_turn();
         self.evict_for_waiter();
     }
 
@@ -652,6 +666,7 @@ impl Keyspace for MemoryStorage {
             tombstone_count: totals.tombstone_count,
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
+            fragmentation_bytes: self.fragmentation_bytes(),
             hit_count: self.counters.hit_count,
             miss_count: self.counters.miss_count,
             shared_read_count: 0,

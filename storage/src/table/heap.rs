@@ -1,4 +1,4 @@
-//! The memory of a table's items: cells of some 200 sizes, in pages of 64 KiB.
+//! The memory of a table's items: cells of about 250 sizes, in pages of up to 96 KiB from an [`Arena`].
 //!
 //! An allocator for all purposes rounds an item up by an eighth on average, and cannot move it. A
 //! heap rounds by a sixtieth, and a slot of the index names a cell by 31 bits instead of by an
@@ -11,20 +11,20 @@
 //!
 //! The slot repeats `has_expiry` for items with a value, so that a search for expired records reads
 //! no other items. It also holds a `stamp`, whose meaning is defined elsewhere. If `is_large`, the
-//! 31 bits number an item with an allocation of its own: a long one, or one for which the 32 GiB of all
+//! 31 bits number an item with an extent of its own: a long one, or one for which the 32 GiB of all
 //! pages have no room.
 //!
 //! # Holes
 //!
 //! The cells of one size form a row over several pages. A freed cell is a *hole*, which the next
-//! item of this size takes. When more than an eighth of a row are holes, the last item of the row
+//! item of this size takes. When more than 1/32 of a row are holes, the last item of the row
 //! has to [move](Heap::next_step) into one, until few are left, and pages at the end of the row
-//! serve other sizes or go back to the allocator. So memory follows the sizes that records have
-//! now, not those that they had once.
+//! go back to the arena. So memory follows the sizes that records have now, not those that they
+//! had once. A short row has small pages, which bounds the unused part of its last one.
 //!
 //! # Safety
 //!
-//! This file, `item.rs` and `processor.rs` have the unsafe code of the table. It relies on these
+//! This file, `arena.rs`, `item.rs` and `processor.rs` have the unsafe code of the table. It relies on these
 //! facts:
 //!
 //! - a table passes its heap only slots that this heap returned and that were not freed since;
@@ -34,11 +34,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
 
 use gridkv_cluster::Mutation;
 
+use super::arena::{Arena, UNIT_BYTES};
 use super::item::{Item, VALUE_ALIGNMENT, patch_item, used_bytes, write_item};
 use crate::backend::Patch;
 use crate::processor::prefetch_line;
@@ -58,11 +58,13 @@ const INDEX_BITS: u32 = 12;
 const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
 const PAGE_COUNT_MAX: usize = 1 << (CELL_BITS - INDEX_BITS);
 
-/// A little less than a size class: mimalloc adds the alignment to a large request, and would give 80 KiB for 64.
-const PAGE_BYTES: usize = (64 << 10) - 16;
+/// The size of a page in a long row. A page is up to half larger if its cells fit better that way.
+const PAGE_BYTES: usize = 64 << 10;
+/// A new page adds this fraction to its row, up to [`PAGE_BYTES`].
+const GROWTH_DIVISOR: usize = 16;
 const CELL_BYTES_MIN: usize = 16;
 /// Longest item that lies in a page.
-const CELL_BYTES_MAX: usize = 8 << 10;
+const CELL_BYTES_MAX: usize = 16 << 10;
 /// Sizes of cells are multiples of this.
 const CELL_UNIT: usize = 4;
 /// Sizes per doubling.
@@ -70,13 +72,14 @@ const CLASS_STEPS: usize = 32;
 const ROW_COUNT: usize = row_of(CELL_BYTES_MAX) + 1;
 
 /// A row is sparse when more than this share of its cells are holes.
-const HOLE_SHARE_MAX: usize = 8;
+const HOLE_SHARE_MAX: usize = 32;
 /// Items of a sparse row move until at most this share are holes.
-const HOLE_SHARE: usize = 16;
-/// One in so many pages is kept for the next row that grows.
-const SPARE_SHARE: usize = 32;
+const HOLE_SHARE: usize = 64;
+/// An overwritten item keeps its cell if at most this fraction of the cell is unused.
+const SLACK_DIVISOR: usize = 16;
 
 const _: () = assert!(PAGE_BYTES / CELL_BYTES_MIN <= 1 << INDEX_BITS);
+const _: () = assert!(UNIT_BYTES.is_multiple_of(VALUE_ALIGNMENT));
 const _: () = assert!(CELL_BYTES_MAX / CELL_UNIT <= u16::MAX as usize);
 const _: () =
     assert!(cfg!(target_endian = "little"), "a hole's mark begins where an item's flags do");
@@ -113,10 +116,10 @@ const fn row_of(bytes: usize) -> usize {
     (shift - CELL_UNIT.ilog2()) as usize * CLASS_STEPS + count - 1
 }
 
-/// Bytes of the cell or allocation for an item of `bytes` bytes.
+/// Bytes of the cell or extent for an item of `bytes` bytes.
 const fn cell_bytes(bytes: usize) -> usize {
     if bytes > CELL_BYTES_MAX {
-        return allocation_bytes(bytes);
+        return bytes.next_multiple_of(UNIT_BYTES);
     }
     let (count, shift) = units_of(bytes);
     count << shift
@@ -130,21 +133,21 @@ pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
 
 /// True when an item of `bytes` bytes may stay in a cell: it fits, and wastes little.
 const fn suits(bytes: usize, of_cell: usize) -> bool {
-    bytes <= of_cell && (of_cell - bytes <= of_cell / HOLE_SHARE || cell_bytes(bytes) == of_cell)
+    bytes <= of_cell && (of_cell - bytes <= of_cell / SLACK_DIVISOR || cell_bytes(bytes) == of_cell)
 }
 
-/// Layout of a page or of a large item.
-fn layout(bytes: usize) -> Layout {
-    Layout::from_size_align(bytes, VALUE_ALIGNMENT).expect("an item is below 2 GiB")
+/// The number of cells for the next page of a row that has `cell_count` cells of `cell_bytes` bytes.
+fn next_page_len(cell_count: usize, cell_bytes: usize) -> usize {
+    let wanted = (cell_count * cell_bytes / GROWTH_DIVISOR).clamp(cell_bytes, PAGE_BYTES);
+    let least = wanted.div_ceil(UNIT_BYTES);
+    let sizes = (least..=least + (least / 2).max(2)).map(|units| units * UNIT_BYTES);
+    // The smallest size that wastes less than 1/64 after its last cell, or else the least wasteful one.
+    let bytes = sizes.min_by_key(|bytes| bytes % cell_bytes * 64 / bytes);
+    (bytes.expect("the range is not empty") / cell_bytes).min(1 << INDEX_BITS)
 }
 
-fn allocate(bytes: usize) -> usize {
-    // SAFETY: neither pages nor large items are empty.
-    let base = unsafe { alloc(layout(bytes)) };
-    if base.is_null() {
-        handle_alloc_error(layout(bytes));
-    }
-    base.expose_provenance()
+const fn page_bytes(cell_count: usize, cell_bytes: usize) -> usize {
+    (cell_count * cell_bytes).next_multiple_of(UNIT_BYTES)
 }
 
 /// Names an item of a heap: the content of a slot of the index.
@@ -225,7 +228,7 @@ impl Page {
     }
 }
 
-/// An item with an allocation of its own. Both are 0 when the number is not in use.
+/// An item with an extent of its own. Both are 0 when the number is not in use.
 #[derive(Clone, Copy)]
 struct Large {
     address: usize,
@@ -235,7 +238,9 @@ struct Large {
 /// The cells of one size.
 #[derive(Default)]
 struct Row {
-    pages: Vec<u32>,
+    /// The number of each page, and how many cells it has.
+    pages: Vec<(u32, u32)>,
+    cell_count: usize,
     /// Number of cells in the last page that were ever taken, or none if there is no page.
     taken: u32,
     holes: Vec<u32>,
@@ -245,11 +250,12 @@ struct Row {
 impl Row {
     /// The last cell that was ever taken.
     fn last(&self) -> Option<u32> {
-        self.pages.last().map(|page| page << INDEX_BITS | (self.taken - 1))
+        self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.taken - 1))
     }
 
-    const fn cell_count(&self, cell_bytes: usize) -> usize {
-        self.pages.len() * (PAGE_BYTES / cell_bytes)
+    /// The number of cells in the last page; 0 without a page.
+    fn last_page_len(&self) -> u32 {
+        self.pages.last().map_or(0, |(_, len)| *len)
     }
 }
 
@@ -266,11 +272,10 @@ pub(super) enum HeapStep {
 
 /// Memory for items.
 pub(crate) struct Heap {
+    arena: Arena,
     pages: Vec<Page>,
     /// Numbers without a page.
     free_numbers: Vec<u32>,
-    /// Numbers of pages that belong to no row.
-    spares: Vec<u32>,
     rows: Box<[Row]>,
     sparse_rows: Vec<usize>,
     large: Vec<Large>,
@@ -281,9 +286,9 @@ impl Heap {
     /// An empty heap.
     pub(super) fn new() -> Self {
         Self {
+            arena: Arena::default(),
             pages: Vec::new(),
             free_numbers: Vec::new(),
-            spares: Vec::new(),
             rows: std::iter::repeat_with(Row::default).take(ROW_COUNT).collect(),
             sparse_rows: Vec::new(),
             large: Vec::new(),
@@ -383,15 +388,16 @@ impl Heap {
             let free = Large { address: 0, bytes: 0 };
             let large = std::mem::replace(&mut self.large[number as usize], free);
             self.free_large.push(number);
-            deallocate(large.address, large.bytes);
+            // SAFETY: this is the extent of `add_large`, and its address was just forgotten.
+            unsafe { self.arena.deallocate(large.address, large.bytes) };
             return;
         }
         assert_eq!(self.hole_index(number), None, "a cell is freed once");
         let cell_bytes = self.page(number).cell_bytes();
         let row = &mut self.rows[row_of(cell_bytes)];
         row.holes.push(number);
-        let (hole_count, cell_count) = (row.holes.len(), row.cell_count(cell_bytes));
-        let is_sparse = hole_count > cell_count / HOLE_SHARE_MAX + PAGE_BYTES / cell_bytes;
+        let hole_count = row.holes.len();
+        let is_sparse = hole_count > row.cell_count / HOLE_SHARE_MAX + 1;
         if is_sparse && !row.is_sparse {
             row.is_sparse = true;
             self.sparse_rows.push(row_of(cell_bytes));
@@ -426,24 +432,16 @@ impl Heap {
         if let Some(cell) = row.holes.pop() {
             return Some(cell);
         }
-        let cell_bytes = cell_bytes(bytes);
-        if row.pages.is_empty() || row.taken as usize == PAGE_BYTES / cell_bytes {
-            let page = self.take_page(cell_bytes)?;
-            let row = &mut self.rows[row_of(bytes)];
-            row.pages.push(page);
-            row.taken = 0;
+        if row.taken == row.last_page_len() {
+            self.add_page(cell_bytes(bytes))?;
         }
         let row = &mut self.rows[row_of(bytes)];
         row.taken += 1;
         row.last()
     }
 
-    fn take_page(&mut self, cell_bytes: usize) -> Option<u32> {
-        if let Some(number) = self.spares.pop() {
-            let page = &mut self.pages[number as usize];
-            *page = Page::new(page.address(), cell_bytes);
-            return Some(number);
-        }
+    /// Adds a page to the row with cells of this size; `None` if all page numbers are in use.
+    fn add_page(&mut self, cell_bytes: usize) -> Option<()> {
         let number = match self.free_numbers.pop() {
             Some(number) => number,
             None if self.pages.len() < PAGE_COUNT_MAX => {
@@ -452,18 +450,23 @@ impl Heap {
             }
             None => return None,
         };
-        self.pages[number as usize] = Page::new(allocate(PAGE_BYTES), cell_bytes);
-        Some(number)
+        let row = &mut self.rows[row_of(cell_bytes)];
+        let len = next_page_len(row.cell_count, cell_bytes);
+        row.pages.push((number, len as u32));
+        (row.cell_count, row.taken) = (row.cell_count + len, 0);
+        let address = self.arena.allocate(page_bytes(len, cell_bytes));
+        self.pages[number as usize] = Page::new(address, cell_bytes);
+        Some(())
     }
 
     fn add_large(&mut self, bytes: usize) -> u32 {
-        let bytes = allocation_bytes(bytes);
-        let large = Large { address: allocate(bytes), bytes };
+        let bytes = bytes.next_multiple_of(UNIT_BYTES);
+        let large = Large { address: self.arena.allocate(bytes), bytes };
         if let Some(number) = self.free_large.pop() {
             self.large[number as usize] = large;
             return number;
         }
-        assert!(self.large.len() < 1 << CELL_BITS, "fewer items of 8 KiB fit memory");
+        assert!(self.large.len() < 1 << CELL_BITS, "fewer items of 4 KiB fit memory");
         self.large.push(large);
         self.large.len() as u32 - 1
     }
@@ -476,26 +479,34 @@ impl Heap {
         if row.taken != 0 {
             return;
         }
-        let number = row.pages.pop().expect("a row with cells has pages");
-        let cell_bytes = self.pages[number as usize].cell_bytes();
-        row.taken = if row.pages.is_empty() { 0 } else { (PAGE_BYTES / cell_bytes) as u32 };
-        let page_count = self.pages.len() - self.free_numbers.len();
-        if self.spares.len() <= page_count / SPARE_SHARE {
-            self.spares.push(number);
-        } else {
-            self.free_page(number);
-        }
-    }
-
-    fn free_page(&mut self, number: u32) {
+        let (number, len) = row.pages.pop().expect("a row with cells has pages");
+        (row.cell_count, row.taken) = (row.cell_count - len as usize, row.last_page_len());
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_numbers.push(number);
-        deallocate(page.address(), PAGE_BYTES);
+        // SAFETY: this is the extent of `add_page`; it has no items, and its address was just forgotten.
+        unsafe {
+            self.arena.deallocate(page.address(), page_bytes(len as usize, page.cell_bytes()))
+        };
+    }
+
+    /// Bytes of physical memory, including holes and free extents.
+    pub(super) const fn resident_bytes(&self) -> usize {
+        self.arena.resident_bytes()
     }
 
     /// True when a row has many holes.
     pub(super) const fn is_sparse(&self) -> bool {
         !self.sparse_rows.is_empty()
+    }
+
+    /// True when [`Heap::purge_step`] has work to do.
+    pub(super) const fn has_excess(&self) -> bool {
+        self.arena.has_excess()
+    }
+
+    /// Returns some free memory to the kernel, with one system call.
+    pub(super) fn purge_step(&mut self) {
+        self.arena.purge_step();
     }
 
     /// The next step towards fewer holes.
@@ -506,10 +517,8 @@ impl Heap {
     }
 
     fn step_row(&mut self, row: usize) -> HeapStep {
-        let last = self.rows[row].last().filter(|last| {
-            let row = &self.rows[row];
-            row.holes.len() > row.cell_count(self.page(*last).cell_bytes()) / HOLE_SHARE
-        });
+        let cells = &self.rows[row];
+        let last = cells.last().filter(|_| cells.holes.len() > cells.cell_count / HOLE_SHARE);
         let Some(last) = last else {
             self.rows[row].is_sparse = false;
             self.sparse_rows.pop();
@@ -549,34 +558,32 @@ impl Heap {
         HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
-    /// Frees one page or one large item, whatever slots name it, so that the heap serves for nothing
-    /// else after that. Returns its bytes; `None` when nothing is left.
-    pub(super) fn dismantle(&mut self) -> Option<usize> {
-        while let Some(page) = self.pages.pop() {
-            if page.address() != 0 {
-                deallocate(page.address(), PAGE_BYTES);
-                return Some(PAGE_BYTES);
-            }
-        }
-        while let Some(large) = self.large.pop() {
-            if large.address != 0 {
-                deallocate(large.address, large.bytes);
-                return Some(large.bytes);
-            }
-        }
-        None
+    /// Gives up all items, so that their memory can be released in steps.
+    pub(super) fn into_remains(self) -> Remains {
+        Remains { arena: self.arena, credit_bytes: 0 }
     }
 }
 
-impl Drop for Heap {
-    fn drop(&mut self) {
-        while self.dismantle().is_some() {}
-    }
+/// The memory of a heap that is no longer used.
+pub(super) struct Remains {
+    arena: Arena,
+    /// Bytes that earlier steps were allowed to release and did not.
+    credit_bytes: usize,
 }
 
-/// Frees what [`allocate`] returned.
-fn deallocate(address: usize, bytes: usize) {
-    // SAFETY: a page or large item is allocated with this layout, and its address is forgotten
-    // before it is freed.
-    unsafe { dealloc(with_exposed_provenance_mut(address), layout(bytes)) };
+impl Remains {
+    /// Bytes of physical memory that are left.
+    pub(super) const fn resident_bytes(&self) -> usize {
+        self.arena.resident_bytes()
+    }
+
+    /// Releases [`PAGE_BYTES`] on average: nothing in most calls, and a huge page in some. Returns that average;
+    /// `None` when nothing is left.
+    pub(super) fn step(&mut self) -> Option<usize> {
+        self.credit_bytes += PAGE_BYTES;
+        // SAFETY: the heap is gone, so no slot can be resolved to an address any more.
+        let bytes = unsafe { self.arena.dismantle(self.credit_bytes) }?;
+        self.credit_bytes -= bytes;
+        Some(PAGE_BYTES)
+    }
 }

@@ -16,6 +16,8 @@
 //!
 //! The table does not compare versions, and does not know the time: [`crate::memory`] does both.
 
+#[expect(unsafe_code, reason = "maps and purges memory")]
+mod arena;
 mod bucket;
 pub(crate) mod chunks;
 mod directory;
@@ -51,6 +53,9 @@ const PREFETCH_BATCH: usize = 32;
 const PROBE_COUNT_MAX: usize = 4;
 /// Slots that [`Table::draw`] checks.
 const DRAW_COUNT: usize = 16;
+
+/// Compaction steps for each removal: enough to fill holes faster than removals create them.
+const STEPS_PER_REMOVAL: usize = 2;
 
 /// The place of an item, valid until the next insertion, removal, overwrite or compaction.
 ///
@@ -294,6 +299,7 @@ impl Table {
         let key = item.key().to_vec();
         let (version, expires_at) = (item.version(), item.expires_at());
         self.overwrite(place, &Mutation::new(&key, None, version).with_expiry(expires_at));
+        self.compact(STEPS_PER_REMOVAL);
     }
 
     pub(crate) fn remove(&mut self, place: Place) {
@@ -304,6 +310,7 @@ impl Table {
         self.items.heap.free(slot);
         segment.shrink(&self.items);
         self.array_bytes += segment.array_bytes();
+        self.compact(STEPS_PER_REMOVAL);
     }
 
     /// Moves items together where sizes of cells have many holes, and gives memory back. A step moves
@@ -321,6 +328,21 @@ impl Table {
     /// True when [`Table::compact`] has work to do.
     pub(crate) const fn is_sparse(&self) -> bool {
         self.items.heap.is_sparse()
+    }
+
+    /// True when [`Table::purge_step`] has work to do.
+    pub(crate) const fn has_excess(&self) -> bool {
+        self.items.heap.has_excess()
+    }
+
+    /// Returns up to 2 MiB of free memory to the kernel, with one system call.
+    pub(crate) fn purge_step(&mut self) {
+        self.items.heap.purge_step();
+    }
+
+    /// Physical memory of the heap that holds no item, in bytes.
+    pub(crate) const fn fragmentation_bytes(&self) -> u64 {
+        self.items.heap.resident_bytes() as u64 - self.totals.item_bytes
     }
 
     fn move_item(&mut self, cell: u32) {

@@ -5,7 +5,7 @@ use gridkv_cluster::{Version, WallTime};
 
 use super::bucket::SLOT_COUNT;
 use super::chunks::Elements;
-use super::heap::Heap;
+use super::heap::Remains;
 use super::segment::{Cell, Segment};
 use super::trie::Trie;
 use super::{Place, Table};
@@ -140,7 +140,7 @@ impl Sweep {
 
 /// A cleared table, which is freed piece by piece.
 pub(crate) struct Demolition {
-    heap: Heap,
+    heap: Remains,
     segments: Elements<Segment>,
     trie: Trie,
     /// Memory of the remaining items, in bytes.
@@ -153,12 +153,23 @@ impl Demolition {
     fn of(table: Table) -> Self {
         let Table { items, directory, totals, array_bytes, .. } = table;
         let (trie, segments) = directory.into_parts();
-        Self { heap: items.heap, segments, trie, item_bytes: totals.item_bytes, array_bytes }
+        Self {
+            heap: items.heap.into_remains(),
+            segments,
+            trie,
+            item_bytes: totals.item_bytes,
+            array_bytes,
+        }
     }
 
     /// Memory that is left to free, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.item_bytes + self.array_bytes + self.trie.bytes()
+    }
+
+    /// Physical memory that [`Demolition::bytes`] does not count.
+    pub(crate) const fn fragmentation_bytes(&self) -> u64 {
+        (self.heap.resident_bytes() as u64).saturating_sub(self.item_bytes)
     }
 
     /// True when the table had no memory to free.
@@ -172,7 +183,7 @@ impl Demolition {
         let mut spent = 0;
         while spent < budget {
             spent += FREED_COST;
-            if let Some(bytes) = self.heap.dismantle() {
+            if let Some(bytes) = self.heap.step() {
                 // The pages had holes, too.
                 self.item_bytes = self.item_bytes.saturating_sub(bytes as u64);
             } else if let Some(segment) = self.segments.next() {

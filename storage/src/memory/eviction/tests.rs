@@ -172,3 +172,24 @@ fn cleared_memory_is_freed_before_any_record() {
     cache.fill(0..30, 100_000);
     assert_eq!(cache.percent_left(0..30), 100);
 }
+
+/// Growing values leave blocks of every smaller size behind. Large values that evict small ones leave many holes.
+#[test]
+fn physical_memory_stays_near_the_limit() {
+    const LIMIT: u64 = 32 << 20;
+    // Each workload: the number of keys, and the most bytes that one write adds to a value.
+    let phases = [(400_000, 100), (1_000, 6_000), (40, 300_000), (30_000, 2_000), (200, 60_000)];
+    let (mut cache, mut rng) = (Cache::new(LIMIT, Eviction::Lru), fastrand::Rng::with_seed(1));
+    for (phase, (key_count, growth_max)) in (0..).zip(phases) {
+        let (mut lens, mut added) = (vec![0; key_count], 0);
+        while added < 2 * LIMIT as usize {
+            let (key, growth) = (rng.usize(..key_count), rng.usize(..growth_max));
+            lens[key] += growth;
+            added += growth + 50;
+            cache.write(phase << 32 | key as u64, lens[key]).unwrap();
+            let stats = cache.store.stats();
+            let bytes = stats.memory_bytes + stats.fragmentation_bytes;
+            assert!(bytes <= LIMIT * 6 / 5, "{bytes} bytes in phase {phase}");
+        }
+    }
+}

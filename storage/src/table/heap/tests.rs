@@ -26,9 +26,7 @@ impl Heap {
     pub(in crate::table) fn item_count(&self) -> u64 {
         let mut count = self.large.len() - self.free_large.len();
         for row in &self.rows {
-            let Some(last) = row.last() else { continue };
-            let per_page = PAGE_BYTES / self.page(last).cell_bytes();
-            let taken_count = (row.pages.len() - 1) * per_page + row.taken as usize;
+            let taken_count = row.cell_count - (row.last_page_len() - row.taken) as usize;
             count += taken_count - row.holes.len();
             for (index, hole) in row.holes.iter().enumerate() {
                 assert_eq!(self.hole_index(*hole), Some(index));
@@ -37,13 +35,13 @@ impl Heap {
         count as u64
     }
 
-    fn page_count(&self) -> usize {
-        self.pages.len() - self.free_numbers.len()
-    }
-
     /// Memory of all pages, in bytes.
     pub(in crate::table) fn page_bytes(&self) -> u64 {
-        (self.page_count() * PAGE_BYTES) as u64
+        let pages = self.rows.iter().flat_map(|row| &row.pages);
+        let bytes = |&(number, len): &(u32, u32)| {
+            page_bytes(len as usize, self.pages[number as usize].cell_bytes()) as u64
+        };
+        pages.map(bytes).sum()
     }
 }
 
@@ -63,7 +61,7 @@ fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
 
 /// Lengths around the bounds of short headers, of cells and of pages.
 fn len() -> impl Strategy<Value = usize> {
-    prop_oneof![4 => 0_usize..140, 1 => 480_usize..530, 1 => 8_100_usize..8_300, 1 => 60_000_usize..70_000]
+    prop_oneof![4 => 0_usize..140, 1 => 480_usize..530, 1 => 16_300_usize..16_500, 1 => 60_000_usize..70_000]
 }
 
 proptest! {
@@ -189,7 +187,7 @@ fn memory_follows_the_sizes_that_records_have_now() {
             heap.compact(&mut slots);
         }
         let live_pages = COUNT as usize * (12 + 4 + value_len) / PAGE_BYTES;
-        let page_count = heap.page_count();
+        let page_count = heap.page_bytes() as usize / PAGE_BYTES;
         assert!(page_count <= live_pages * 9 / 8 + 8, "{page_count} pages for {live_pages}");
     }
 }

@@ -1,0 +1,350 @@
+//! Page-granular memory for a table's [heap](super::heap), mapped from the kernel.
+//!
+//! A general-purpose allocator keeps freed blocks resident in per-size-class pages. Values that grow pass through many
+//! size classes, so the resident set can reach twice the live data. The arena instead allocates *extents* (runs of
+//! 4 KiB units) by best fit, coalesces free neighbours, and tracks which free units are still resident.
+//!
+//! ```text
+//!   chunk:  | used | used | free, resident | used | free, purged | used | free, never touched ... |
+//! ```
+//!
+//! Resident free units are reused first, because they cause no page fault. Those beyond a budget are *purged* with
+//! `MADV_DONTNEED`. This is the design of jemalloc's extent allocator, with a size budget in place of a decay time.
+//!
+//! # Invariants
+//!
+//! - After an allocation, resident free memory is at most 1/32 of the used memory plus 512 KiB, unless that allocation
+//!   did not increase the resident set. A deallocation only defers work to [`Arena::purge_step`].
+//! - No two free extents are adjacent.
+//! - No decision depends on an address, so a simulation replays exactly.
+
+use std::alloc::{Layout, handle_alloc_error};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::ptr::{null_mut, with_exposed_provenance_mut};
+
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
+
+/// Extents are multiples of this size, and aligned to it.
+pub(super) const UNIT_BYTES: usize = 4 << 10;
+
+const HUGE_PAGE_UNITS: usize = (2 << 20) / UNIT_BYTES;
+const CHUNK_UNITS: usize = (64 << 20) / UNIT_BYTES;
+/// The budget for resident free units: this fraction of the used ones, plus [`SPARE_UNITS`].
+const SPARE_DIVISOR: usize = 32;
+const SPARE_UNITS: usize = (512 << 10) / UNIT_BYTES;
+/// One purge may go this far below the budget, to amortize the system call.
+const PURGE_UNITS_MIN: usize = 32;
+/// From this many page faults on, one system call that populates them all is cheaper.
+const POPULATE_UNITS_MIN: usize = 4;
+
+/// A unit of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    chunk: usize,
+    unit: usize,
+}
+
+/// One anonymous mapping.
+struct Chunk {
+    address: usize,
+    unit_count: usize,
+    /// One bit per unit that was allocated since it was last purged.
+    resident: Vec<u64>,
+    resident_count: usize,
+    has_huge_pages: bool,
+}
+
+/// The words of a bitmap that cover `units`, each with the mask of those units.
+fn words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
+    (units.start / 64..units.end.div_ceil(64)).map(move |word| {
+        let below = |unit: usize| !u64::MAX.unbounded_shl(unit.saturating_sub(word * 64) as u32);
+        (word, below(units.end) & !below(units.start))
+    })
+}
+
+impl Chunk {
+    fn map(unit_count: usize) -> Self {
+        let bytes = unit_count * UNIT_BYTES;
+        let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE);
+        // SAFETY: the kernel chooses the address, so no existing mapping is replaced.
+        let Ok(base) = (unsafe { mmap_anonymous(null_mut(), bytes, protection, flags) }) else {
+            handle_alloc_error(Layout::array::<u8>(bytes).expect("a chunk is at most 2 GiB"));
+        };
+        let mut chunk = Self {
+            address: base.expose_provenance(),
+            unit_count,
+            resident: vec![0; unit_count.div_ceil(64)],
+            resident_count: 0,
+            has_huge_pages: true,
+        };
+        chunk.advise(0..unit_count, Advice::LinuxHugepage);
+        chunk.adjust_huge_pages();
+        chunk
+    }
+
+    /// Applies `advice` to the whole kernel pages within `units`. Errors are ignored: an unsupported advice only costs
+    /// time or memory.
+    fn advise(&self, units: Range<usize>, advice: Advice) {
+        let page_bytes = rustix::param::page_size();
+        let start = (units.start * UNIT_BYTES).next_multiple_of(page_bytes);
+        let end = units.end * UNIT_BYTES / page_bytes * page_bytes;
+        if start < end {
+            let base = with_exposed_provenance_mut(self.address + start);
+            // SAFETY: the range lies in this mapping. Only `purge` passes an advice that changes its contents, and only
+            // for units that are not in use.
+            let _ = unsafe { madvise(base, end - start, advice) };
+        }
+    }
+
+    /// Huge pages save TLB misses, but the kernel would refill purged units to form them. So a chunk with gaps does not
+    /// use them, and neither does the small first chunk.
+    fn adjust_huge_pages(&mut self) {
+        let gap_count = self.unit_count - self.resident_count;
+        let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
+        let is_wanted = self.unit_count >= CHUNK_UNITS
+            && (self.resident_count == 0 || gap_count <= gap_count_max);
+        if std::mem::replace(&mut self.has_huge_pages, is_wanted) != is_wanted {
+            let advice = if is_wanted { Advice::LinuxHugepage } else { Advice::LinuxNoHugepage };
+            self.advise(0..self.unit_count, advice);
+        }
+    }
+
+    fn last_resident(&self, units: Range<usize>) -> Option<usize> {
+        words(units).rev().find_map(|(word, mask)| {
+            Some(word * 64 + (self.resident[word] & mask).checked_ilog2()? as usize)
+        })
+    }
+
+    /// Marks units as resident. Returns how many were not.
+    fn populate(&mut self, units: Range<usize>) -> usize {
+        let mut count = 0;
+        for (word, mask) in words(units.clone()) {
+            count += (!self.resident[word] & mask).count_ones() as usize;
+            self.resident[word] |= mask;
+        }
+        self.resident_count += count;
+        if count > 0 && !self.has_huge_pages {
+            if count >= POPULATE_UNITS_MIN {
+                self.advise(units, Advice::LinuxPopulateWrite);
+            }
+            self.adjust_huge_pages();
+        }
+        count
+    }
+
+    /// Returns unused units to the kernel. Returns how many were resident.
+    fn purge(&mut self, units: Range<usize>) -> usize {
+        let mut count = 0;
+        for (word, mask) in words(units.clone()) {
+            count += (self.resident[word] & mask).count_ones() as usize;
+            self.resident[word] &= !mask;
+        }
+        self.resident_count -= count;
+        self.adjust_huge_pages();
+        self.advise(units, Advice::LinuxDontNeed);
+        count
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        let base = with_exposed_provenance_mut(self.address);
+        // SAFETY: this is the mapping that `map` created, and no extent outlives its arena.
+        let _ = unsafe { munmap(base, self.unit_count * UNIT_BYTES) };
+    }
+}
+
+/// An allocator of extents. Allocation and deallocation take `O(log n)` for `n` free extents. Dropping it frees all.
+#[derive(Default)]
+pub(super) struct Arena {
+    chunks: Vec<Chunk>,
+    /// Chunk numbers by start address.
+    by_address: BTreeMap<usize, usize>,
+    /// Free extents with their lengths in units.
+    free: BTreeMap<Position, usize>,
+    /// The same by length: those with a resident unit, and those without.
+    warm: BTreeSet<(usize, Position)>,
+    cold: BTreeSet<(usize, Position)>,
+    used_count: usize,
+    resident_count: usize,
+}
+
+impl Arena {
+    /// Allocates `bytes` bytes, a positive multiple of [`UNIT_BYTES`], and returns their address. The contents are
+    /// unspecified. Aborts the process if the kernel refuses the mapping.
+    pub(super) fn allocate(&mut self, bytes: usize) -> usize {
+        assert!(bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
+        let count = bytes / UNIT_BYTES;
+        let least = (count, Position { chunk: 0, unit: 0 });
+        let fit = self.warm.range(least..).next().or_else(|| self.cold.range(least..).next());
+        let at = fit.map(|(_, at)| *at).unwrap_or_else(|| self.add_chunk(count));
+        let len = self.take_free(at);
+        if len > count {
+            self.add_free(Position { unit: at.unit + count, ..at }, len - count);
+        }
+        let added = self.chunks[at.chunk].populate(at.unit..at.unit + count);
+        self.used_count += count;
+        self.resident_count += added;
+        // Purging as much as was added keeps the resident set from growing, at a cost proportional to the request.
+        let target = self.resident_count - added;
+        while self.resident_count > target && self.has_excess() {
+            self.purge_step();
+        }
+        self.chunks[at.chunk].address + at.unit * UNIT_BYTES
+    }
+
+    /// Frees an extent.
+    ///
+    /// # Safety
+    ///
+    /// [`Arena::allocate`] must have returned `address` for `bytes`, and the extent must not be used or freed again.
+    pub(super) unsafe fn deallocate(&mut self, address: usize, bytes: usize) {
+        let (base, &chunk) =
+            self.by_address.range(..=address).next_back().expect("an extent lies in a chunk");
+        let mut at = Position { chunk, unit: (address - base) / UNIT_BYTES };
+        let mut len = bytes / UNIT_BYTES;
+        self.used_count -= len;
+        let next = Position { unit: at.unit + len, ..at };
+        if self.free.contains_key(&next) {
+            len += self.take_free(next);
+        }
+        if let Some((&before, &before_len)) = self.free.range(..at).next_back()
+            && (before.chunk, before.unit + before_len) == (at.chunk, at.unit)
+        {
+            len += self.take_free(before);
+            at = before;
+        }
+        self.add_free(at, len);
+    }
+
+    fn add_chunk(&mut self, count: usize) -> Position {
+        let least = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
+        let unit_count =
+            if count <= least { least } else { count.next_power_of_two().max(CHUNK_UNITS) };
+        let (chunk, at) = (Chunk::map(unit_count), Position { chunk: self.chunks.len(), unit: 0 });
+        self.by_address.insert(chunk.address, at.chunk);
+        self.chunks.push(chunk);
+        self.add_free(at, unit_count);
+        at
+    }
+
+    fn add_free(&mut self, at: Position, len: usize) {
+        let is_warm = self.chunks[at.chunk].last_resident(at.unit..at.unit + len).is_some();
+        if is_warm { &mut self.warm } else { &mut self.cold }.insert((len, at));
+        self.free.insert(at, len);
+    }
+
+    /// Removes a free extent from all indexes, and returns its length.
+    fn take_free(&mut self, at: Position) -> usize {
+        let len = self.free.remove(&at).expect("the extent is free");
+        assert!(self.warm.remove(&(len, at)) || self.cold.remove(&(len, at)));
+        len
+    }
+
+    /// Bytes of physical memory: the used extents, and the free ones that were not purged.
+    pub(super) const fn resident_bytes(&self) -> usize {
+        self.resident_count * UNIT_BYTES
+    }
+
+    const fn excess_count(&self) -> usize {
+        let budget = self.used_count + self.used_count / SPARE_DIVISOR + SPARE_UNITS;
+        self.resident_count.saturating_sub(budget)
+    }
+
+    /// True when [`Arena::purge_step`] has work to do.
+    #[inline]
+    pub(super) const fn has_excess(&self) -> bool {
+        self.excess_count() > 0
+    }
+
+    /// Purges at most 2 MiB with one system call. It takes the shortest extent, which is the least likely to be reused.
+    pub(super) fn purge_step(&mut self) {
+        let Some(&(len, at)) = self.warm.first() else { return };
+        let count = self.excess_count().clamp(PURGE_UNITS_MIN, HUGE_PAGE_UNITS);
+        let chunk = &mut self.chunks[at.chunk];
+        let end = 1 + chunk.last_resident(at.unit..at.unit + len).expect("the extent is warm");
+        self.resident_count -= chunk.purge(end.saturating_sub(count).max(at.unit)..end);
+        self.take_free(at);
+        self.add_free(at, len);
+    }
+
+    /// Releases the last huge page's worth of memory, used or not, if at most `bytes_max` of it is resident. Returns the
+    /// bytes released; `None` when nothing is left.
+    ///
+    /// # Safety
+    ///
+    /// No extent may be used afterwards, and no method may be called but this one and [`Arena::resident_bytes`].
+    pub(super) unsafe fn dismantle(&mut self, bytes_max: usize) -> Option<usize> {
+        loop {
+            let chunk = self.chunks.last_mut()?;
+            let Some(last) = chunk.last_resident(0..chunk.unit_count) else {
+                self.chunks.pop();
+                continue;
+            };
+            let units = last / HUGE_PAGE_UNITS * HUGE_PAGE_UNITS..last + 1;
+            if units.len().min(chunk.resident_count) * UNIT_BYTES > bytes_max {
+                return Some(0);
+            }
+            let count = chunk.purge(units.start..units.start + HUGE_PAGE_UNITS);
+            self.resident_count -= count;
+            return Some(count * UNIT_BYTES);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The first byte of each unit of an extent.
+    fn marks(address: usize, bytes: usize) -> impl Iterator<Item = *mut u8> {
+        (address..address + bytes).step_by(UNIT_BYTES).map(with_exposed_provenance_mut)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        /// Overlapping extents, or a purge of a used one, would change the marks.
+        #[test]
+        fn extents_keep_their_contents_within_the_budget(
+            steps in prop::collection::vec((0_u8..40, prop_oneof![0_usize..8, 0_usize..700]), 1..200),
+        ) {
+            let (mut arena, mut extents) = (Arena::default(), BTreeMap::new());
+            for (name, count) in steps.into_iter().chain((0..40).map(|name| (name, 0))) {
+                if let Some((address, bytes)) = extents.remove(&name) {
+                    // SAFETY: the extent is allocated, and its marks were written below.
+                    let is_intact = marks(address, bytes).all(|mark| unsafe { mark.read() } == name + 1);
+                    prop_assert!(is_intact);
+                    // SAFETY: it was just removed from the model.
+                    unsafe { arena.deallocate(address, bytes) };
+                }
+                if count > 0 {
+                    let before = arena.resident_count;
+                    let address = arena.allocate(count * UNIT_BYTES);
+                    prop_assert!(arena.resident_count <= before || !arena.has_excess());
+                    // SAFETY: the extent was just allocated.
+                    marks(address, count * UNIT_BYTES).for_each(|mark| unsafe { mark.write(name + 1) });
+                    extents.insert(name, (address, count * UNIT_BYTES));
+                }
+            }
+            while arena.has_excess() {
+                arena.purge_step();
+            }
+            prop_assert!(arena.resident_count <= SPARE_UNITS);
+            prop_assert_eq!(arena.free.len(), arena.chunks.len(), "free extents coalesce");
+        }
+    }
+
+    #[test]
+    fn freed_extents_are_reused_for_other_sizes() {
+        let mut arena = Arena::default();
+        let small = [(); 8].map(|()| arena.allocate(3 * UNIT_BYTES));
+        // SAFETY: each extent is freed once, and was never used.
+        small.iter().for_each(|address| unsafe { arena.deallocate(*address, 3 * UNIT_BYTES) });
+        assert_eq!(arena.allocate(24 * UNIT_BYTES), small[0]);
+        assert_eq!(arena.resident_bytes(), 24 * UNIT_BYTES);
+    }
+}
