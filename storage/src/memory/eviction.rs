@@ -190,7 +190,7 @@ impl MemoryStorage {
         let least = needed_bytes + sketch_bytes + kept_bytes;
         let totals = self.table.totals();
         let count =
-            if is_volatile(self.eviction) { totals.expiring_key_count } else { totals.key_count };
+            if is_volatile(self.eviction) { totals.volatile_key_count } else { totals.key_count };
         self.eviction != Eviction::Refuse
             && self.memory_bytes_max.is_none_or(|max_bytes| least < max_bytes)
             && (count > spared_count || !self.demolitions.is_empty())
@@ -255,7 +255,7 @@ impl MemoryStorage {
     }
 
     fn is_candidate(&self, item: Item<'_>) -> bool {
-        !item.is_tombstone() && (!is_volatile(self.eviction) || item.expires_at().is_some())
+        !item.is_tombstone() && (!is_volatile(self.eviction) || item.key_expiry().is_some())
     }
 
     /// The worth of a record by the policy: the smallest goes first.
@@ -267,7 +267,7 @@ impl MemoryStorage {
             (None, Eviction::Lru | Eviction::VolatileLru) => {
                 ((STAMP_AGE_MAX - stamp_age(Table::stamp(place), now)).into(), written.0)
             }
-            (None, Eviction::VolatileTtl) => (item.expires_at().map_or(0, WallTime::as_millis), 0),
+            (None, Eviction::VolatileTtl) => (item.key_expiry().map_or(0, WallTime::as_millis), 0),
             (None, _) => (0, 0),
         }
     }

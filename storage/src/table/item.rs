@@ -27,7 +27,8 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 use std::slice;
 
 use crate::backend::Patch;
-use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime};
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime, receipts};
 
 /// Longest key of an item, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 1 << 16;
@@ -328,6 +329,15 @@ impl<'a> Item<'a> {
         let mut millis = [0; 8];
         millis[..EXPIRY_BYTES].copy_from_slice(self.bytes(header.bytes(), EXPIRY_BYTES));
         Some(WallTime::from_millis(u64::from_le_bytes(millis)))
+    }
+
+    /// The expiry that `TTL` reports. A hash whose fields all expire has a record expiry, but its key may have none.
+    pub(crate) fn key_expiry(self) -> Option<WallTime> {
+        let expires_at = self.expires_at()?;
+        match receipts::split(self.value_type(), self.value()?) {
+            (ValueType::Hash, value, _) => Fields::of(value).key_expiry(Some(expires_at)),
+            _ => Some(expires_at),
+        }
     }
 
     #[inline]

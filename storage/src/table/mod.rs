@@ -92,6 +92,8 @@ pub(crate) struct Totals {
     /// Items that are not tombstones.
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
+    /// Those of them with an [`Item::key_expiry`].
+    pub(crate) volatile_key_count: u64,
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
     /// Bytes of keys and values, without tombstones.
@@ -108,6 +110,7 @@ impl Totals {
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
+            volatile_key_count: u64::from(slot.has_expiry() && item.key_expiry().is_some()),
             expiry_sum_ms: item
                 .expires_at()
                 .filter(|_| !is_tombstone)
@@ -121,6 +124,7 @@ impl Totals {
     const fn add(&mut self, other: Self) {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
+        self.volatile_key_count += other.volatile_key_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
@@ -131,6 +135,7 @@ impl Totals {
         assert!(self.item_bytes >= other.item_bytes);
         self.key_count -= other.key_count;
         self.expiring_key_count -= other.expiring_key_count;
+        self.volatile_key_count -= other.volatile_key_count;
         self.expiry_sum_ms -= other.expiry_sum_ms;
         self.tombstone_count -= other.tombstone_count;
         self.payload_bytes -= other.payload_bytes;
@@ -282,12 +287,12 @@ impl Table {
 
     /// Changes the value at a place where it lies, if its cell suits the new one. Returns whether it has.
     pub(crate) fn patch(&mut self, place: Place, patch: Patch<'_>) -> bool {
-        let before = self.item(place).payload_bytes();
+        let before = Totals::of(place.slot, &self.items.heap);
         if !self.items.heap.patch(place.slot, patch) {
             return false;
         }
-        self.totals.payload_bytes =
-            self.totals.payload_bytes - before + self.item(place).payload_bytes();
+        self.totals.subtract(before);
+        self.totals.add(Totals::of(place.slot, &self.items.heap));
         self.timestamp_max = self.timestamp_max.max(patch.version.timestamp);
         self.directory.segment_mut(place.segment()).note_timestamp(patch.version.timestamp);
         true

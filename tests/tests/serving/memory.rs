@@ -63,3 +63,28 @@ fn block_evicts_none_of_its_keys() {
     assert!(matches!(refused, Value::Error(_)), "{refused:?}");
     assert_eq!((client.ask("STRLEN b"), client.ask("DBSIZE")), (Value::Integer(1_150_000), count));
 }
+
+/// Only the expiry of the key itself makes it a candidate, not that of its fields.
+#[test]
+fn volatile_eviction_spares_hashes_without_a_ttl() {
+    for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
+        let bounded = with(with(builder(SHAPES[0]), "storage", "memory"), "max_memory", "1MiB");
+        let node = Node::open(with(bounded, "eviction", policy));
+        let (mut client, value) = (node.connect(), "v".repeat(4_000));
+        for number in 0..20 {
+            client.ask(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
+        }
+        client.ask(&format!("GRIDKV ONCE id HSETEX keep20 EX 500 FIELDS 1 f {value}"));
+        client.ask(&format!("HSETEX volatile EX 500 FIELDS 1 f {value}"));
+        client.ask("EXPIRE volatile 600");
+        for number in 0..500 {
+            assert_eq!(client.ask(&format!("SET s{number} {value} EX 1000")), ok());
+        }
+        // Once no candidate is left, a write is refused. It must not wait for one.
+        let refused = (0..500).map(|it| client.say(&format!("SET p{it} {value}"))).last();
+        assert!(refused.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
+        assert!((0..=20).all(|it| client.say(&format!("TTL keep{it}")) == "-1"), "{policy}");
+        assert_eq!(client.say("EXISTS volatile"), "0", "{policy}");
+        node.stop();
+    }
+}
