@@ -1,20 +1,24 @@
-//! Requests as logs show them: without passwords, scripts and values.
+//! Requests as logs show them: without passwords, scripts, values and message payloads.
 
-use gridkv_core::commands::Flag;
 use gridkv_core::commands::table::command_of;
+use gridkv_core::commands::{Flag, Run};
 
 /// Stands for an argument that logs do not show.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// The words of a request as logs show them: without passwords, scripts, and values.
+/// The words of a request as logs show them: without passwords, scripts, values and message payloads.
 pub(crate) fn shown_words<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
     let Some(command) = command else { return words[..words.len().min(1)].to_vec() };
-    let is_secret = command.has(Flag::Secret);
+    let has_payload = matches!(command.run, Run::Publish(_))
+        || command.is_script()
+        || matches!(command.name, "echo" | "ping");
+    let is_secret = has_payload || command.has(Flag::Secret);
     if !is_secret && (command.has(Flag::ReadOnly) || command.keys.first == 0) {
         return words.to_vec();
     }
-    let places = command.name_and_key_places(words);
+    let mut places = command.name_and_key_places(words);
+    places.extend(1..=command.channels_of(words).1.len());
     let mut shown = vec![REDACTED; words.len()];
     places.into_iter().for_each(|place| shown[place] = words[place]);
     shown
@@ -40,6 +44,14 @@ mod tests {
             ("SET k s EX 9", "SET k (redacted) (redacted) (redacted)", "SET k"),
             ("MSET a s b s", "MSET a (redacted) b (redacted)", "MSET a b"),
             ("EVAL s 1 k s", "EVAL (redacted) 1 k (redacted)", "EVAL 1 k"),
+            ("EVAL_RO s 1 k s", "EVAL_RO (redacted) 1 k (redacted)", "EVAL_RO 1 k"),
+            ("EVALSHA_RO d 0 s", "EVALSHA_RO (redacted) 0 (redacted)", "EVALSHA_RO 0"),
+            ("PUBLISH c s", "PUBLISH c (redacted)", "PUBLISH"),
+            ("SPUBLISH c s", "SPUBLISH c (redacted)", "SPUBLISH"),
+            ("PUBLISH", "PUBLISH", "PUBLISH"),
+            ("SUBSCRIBE c d", "SUBSCRIBE c d", "SUBSCRIBE"),
+            ("ECHO s", "ECHO (redacted)", "ECHO"),
+            ("PING s", "PING (redacted)", "PING"),
             ("auth s", "auth (redacted)", "auth"),
             ("HELLO 3 AUTH u s", "HELLO (redacted) (redacted) (redacted) (redacted)", "HELLO"),
             ("ACL SETUSER u >s", "ACL SETUSER (redacted) (redacted)", "ACL SETUSER"),
