@@ -135,6 +135,26 @@ fn atomic_commands_have_a_bound_on_words() {
 }
 
 #[test]
+fn hash_commands_take_many_fields() {
+    let node = Node::start(SHAPES[1]);
+    let mut client = node.connect();
+    let names: Vec<String> = (0..131_071).map(|number| number.to_string()).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let pairs: Vec<&str> = names.iter().flat_map(|name| [name, "v"]).collect();
+    let mut ask = |first: &[&str], rest: &[&str]| client.call(&[first, rest].concat());
+    assert_eq!(ask(&["HSET", "h"], &pairs), Value::Integer(131_071));
+    assert_eq!(
+        ask(&["HMGET", "h"], &names),
+        Value::Array(vec![Value::Bulk(b"v".to_vec()); 131_071])
+    );
+    assert_eq!(ask(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
+    let refusal = Value::Error(b"ERR a hash command has at most 262144 words".to_vec());
+    assert_eq!(ask(&["HSET", "h", "f", "v"], &pairs), refusal);
+    assert_eq!(ask(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), refusal);
+    node.stop();
+}
+
+#[test]
 fn transactions_have_a_bound_on_keys() {
     let node = Node::start(SHAPES[0]);
     let mut client = node.connect();

@@ -55,6 +55,8 @@ const KEY_BYTES_TURN: usize = 1 << 20;
 const WORD_COUNT_MAX: usize = 10_000;
 /// The same for a command whose writes are applied in one step. `MSET`, `MGET` and `DEL` go key by key.
 const ATOMIC_WORD_COUNT_MAX: usize = 32_768;
+/// The same for a command on the fields of one hash. A field costs much less than a key.
+const HASH_WORD_COUNT_MAX: usize = 262_144;
 
 /// Number of replies from other cores that one connection may wait for: at first, and at most.
 const WINDOW_START: usize = 16;

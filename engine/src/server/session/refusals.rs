@@ -6,7 +6,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Flag, Run, text};
 use gridkv_core::resp::Reply;
 
-use super::{ATOMIC_WORD_COUNT_MAX, Session, WORD_COUNT_MAX, subscribing};
+use super::{ATOMIC_WORD_COUNT_MAX, HASH_WORD_COUNT_MAX, Session, WORD_COUNT_MAX, subscribing};
 use crate::runtime::CoreState;
 
 impl Session {
@@ -21,9 +21,10 @@ impl Session {
             let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} words");
             return Some(Failure::text(text));
         }
-        if word_count > ATOMIC_WORD_COUNT_MAX && !matches!(command.run, Run::Each(_) | Run::With) {
-            let text = format!("ERR an atomic command has at most {ATOMIC_WORD_COUNT_MAX} words");
-            return Some(Failure::text(text));
+        if word_count > ATOMIC_WORD_COUNT_MAX
+            && let Some(failure) = check_word_count(command, word_count)
+        {
+            return Some(failure);
         }
         if !command.takes(word_count) {
             return Some(Failure::Arity(command.name.to_owned()));
@@ -69,6 +70,18 @@ impl Session {
             Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
         }
     }
+}
+
+/// The error for a command with more words than can be executed in one step.
+#[cold]
+fn check_word_count(command: &Command, word_count: usize) -> Option<Failure> {
+    let (what, max) = match command.run {
+        // The inner command of these two is checked when it is known.
+        Run::Each(_) | Run::With | Run::Once => return None,
+        _ if command.group == "hash" => ("a hash command", HASH_WORD_COUNT_MAX),
+        _ => ("an atomic command", ATOMIC_WORD_COUNT_MAX),
+    };
+    (word_count > max).then(|| Failure::text(format!("ERR {what} has at most {max} words")))
 }
 
 /// Whether a line is of a browser's request that can have a body.
