@@ -307,6 +307,12 @@ pub trait Records {
     /// As [`Records::get`], without an effect on statistics or on the record's history.
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_>;
 
+    /// The expiry of a record for which [`Records::get`] returned [`Lookup::OnDisk`], without reading its value:
+    /// `Some(None)` if it never expires. The default, `None`, means that the record must be loaded to find out.
+    fn expiry_on_disk(&self, _token: Token, _key: &[u8]) -> Option<Option<WallTime>> {
+        None
+    }
+
     /// Merges a mutation: it wins if its version is larger than that of the present record.
     ///
     /// # Errors

@@ -132,6 +132,10 @@ impl<D: Disk> Records for FileStorage<D> {
         }
     }
 
+    fn expiry_on_disk(&self, token: Token, key: &[u8]) -> Option<Option<WallTime>> {
+        self.index.find(self.ident(token, key)).map(|known| known.expires_at)
+    }
+
     fn apply(
         &mut self,
         token: Token,

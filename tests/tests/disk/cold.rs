@@ -129,3 +129,28 @@ fn watched_keys_are_not_read() {
         node.stop();
     }
 }
+
+/// A client-side cache needs the expiry of a key, which the index has.
+#[test]
+fn exists_reads_no_value_while_tracking() {
+    let place = tempfile::tempdir().unwrap();
+    let node = Node::open(on_disk(SHAPES[0], place.path()));
+    let (mut client, mut cache, value) = (node.connect(), node.connect(), "v".repeat(100_000));
+    (0..200).for_each(|number| drop(client.ask(&format!("SET k{number} {value} EX 1000"))));
+    cache.ask("HELLO 3");
+    cache.ask("CLIENT TRACKING ON");
+    let read_count = || {
+        let handle = node.engine.handle();
+        let all = handle.run_on_all(|shard| shard.log_stats().unwrap().read_count);
+        futures_lite::future::block_on(all).unwrap().into_iter().sum::<u64>()
+    };
+    let before = read_count();
+    for number in 0..200 {
+        assert_eq!(client.say(&format!("EXISTS k{number}")), "1");
+        assert_eq!(cache.say(&format!("EXISTS k{number} k{number}")), "2");
+    }
+    assert_eq!(read_count(), before);
+    client.ask("GET k0");
+    assert!(read_count() > before, "the values are on disk");
+    node.stop();
+}

@@ -25,17 +25,36 @@ const LACKED_BYTES_MAX: usize = 256 << 20;
 impl Shard {
     /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
     pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
-        // A near cache needs the expiry, too.
-        if self.is_in_overlay(key.bytes) || self.changed.directory().is_tracked() {
+        if self.is_in_overlay(key.bytes) {
             return self.read_any(key).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for(key);
             self.ask_disk(key)?;
         }
+        if self.changed.directory().is_tracked() {
+            return self.uses_tracked(key);
+        }
         let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
         let is_there = is_there(found);
         is_there.map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
+    }
+
+    /// [`Shard::uses`] while a client-side cache may keep the result, which must be invalidated when the record expires.
+    #[cold]
+    fn uses_tracked(&mut self, key: Key<'_>) -> Result<bool, Error> {
+        let store = self.replicated.store_mut();
+        let expiry = match store.get(key.token, key.bytes, self.now) {
+            Lookup::Absent => return Ok(false),
+            Lookup::Found(record) => Some(record.expires_at),
+            Lookup::OnDisk => store.expiry_on_disk(key.token, key.bytes),
+            Lookup::Unknown => None,
+        };
+        let Some(expires_at) = expiry else {
+            return self.look(key).map(|record| record.is_some());
+        };
+        self.changed.on_kept(key.bytes, None, expires_at, self.now);
+        Ok(true)
     }
 
     /// Whether the key has a value, which may stay on disk. Does not count as a use.
