@@ -108,15 +108,19 @@ fn script_asks_for_all_its_keys_at_once() {
     }
 }
 
+/// WATCH needs each value, because it may be a hash with expiring fields. EXEC only compares versions.
 #[test]
-fn watched_keys_are_not_read() {
+fn exec_does_not_read_watched_keys() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = cold_keys(&node, &control, shape);
         let (mut client, mut other) = (node.connect(), node.connect());
+        control.read_at_once();
         for is_changed in [false, true] {
             let words = [&["WATCH".to_owned()][..], &keys].concat();
             assert_eq!(client.call(&words), ok());
+            keys.iter().for_each(|key| control.put_on_disk(key));
+            let read_count = control.reads().len();
             assert_eq!(client.ask("MULTI"), ok());
             assert_eq!(client.call(&["SET", &keys[0], "1"]), Value::Simple(b"QUEUED".to_vec()));
             if is_changed {
@@ -124,8 +128,8 @@ fn watched_keys_are_not_read() {
             }
             let expected = if is_changed { Value::Null } else { Value::Array(vec![ok()]) };
             assert_eq!(client.ask("EXEC"), expected);
+            assert_eq!(control.reads().len(), read_count);
         }
-        assert_eq!(control.reads().len(), 0);
         node.stop();
     }
 }

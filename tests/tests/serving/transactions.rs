@@ -348,3 +348,26 @@ fn reply_skip_mutes_one_whole_request() {
     }
     node.stop();
 }
+
+/// The expiry of a field modifies a hash, although its version stays the same.
+#[test]
+fn watch_notices_an_expired_field() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.ask("HSET h b 1");
+    client.ask("HSETEX h EX 1000 FIELDS 1 later 1");
+    client.ask("WATCH h");
+    assert!(client.exec(&[&["HSET", "h", "c", "1"]]).is_some(), "no field has expired");
+    // On a stalled machine the field may expire before it is watched.
+    until("a live field is watched", || {
+        client.ask("UNWATCH");
+        client.ask("HSETEX h PX 100 FIELDS 1 a 1");
+        client.ask("WATCH h");
+        client.say("HEXISTS h a") == "1"
+    });
+    until("the field expires", || client.say("HEXISTS h a") == "0");
+    assert_eq!(client.exec(&[&["HSET", "h", "c", "2"]]), None);
+    client.ask("WATCH h");
+    assert!(client.exec(&[&["HSET", "h", "c", "3"]]).is_some(), "it expired before WATCH");
+    node.stop();
+}

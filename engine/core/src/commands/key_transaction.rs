@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::{NodeId, Timestamp, Version};
+use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 
 use super::failure::Failure;
 use super::scope::{Rights, TransactionScope, run_request};
@@ -41,8 +41,10 @@ pub fn words_of(
     let version = match block.watches.first() {
         None => "any".to_owned(),
         Some(Watch { version: None, .. }) => "none".to_owned(),
-        Some(Watch { version: Some(Version { timestamp, node }), .. }) => {
-            format!("{}.{}", timestamp.0, node.0)
+        Some(Watch { version: Some(Version { timestamp, node }), field_expires_at, .. }) => {
+            // A node that does not know the third part refuses the transaction.
+            let expiry = field_expires_at.map(|at| format!(".{}", at.as_millis()));
+            format!("{}.{}{}", timestamp.0, node.0, expiry.unwrap_or_default())
         }
     };
     let kind = if block.is_multi() { "multi" } else { "one" };
@@ -68,18 +70,29 @@ pub fn words_of(
     words
 }
 
-/// Parses the required version of a key: any, none, or a given one.
-fn parse_watched(word: &[u8]) -> Result<Option<Option<Version>>> {
+/// Parses the watch on a key: `any` for no watch, `none` for an absent key, or `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
+fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
     let text = std::str::from_utf8(word).map_err(|_| Failure::Syntax)?;
-    match text {
-        "any" => return Ok(None),
-        "none" => return Ok(Some(None)),
-        _ => {}
-    }
-    let (timestamp, node) = text.split_once('.').ok_or(Failure::Syntax)?;
-    let timestamp = timestamp.parse().map_err(|_| Failure::Syntax)?;
-    let node = node.parse().map_err(|_| Failure::Syntax)?;
-    Ok(Some(Some(Version { timestamp: Timestamp(timestamp), node: NodeId(node) })))
+    let parse = |timestamp: &str, node: &str, expiry: Option<&str>| {
+        let version = Version {
+            timestamp: Timestamp(timestamp.parse().ok()?),
+            node: NodeId(node.parse().ok()?),
+        };
+        let millis: Option<u64> = expiry.map(str::parse).transpose().ok()?;
+        Some((
+            Some(version),
+            millis.map(|it| WallTime::from_millis(it.min(WallTime::MAX.as_millis()))),
+        ))
+    };
+    let parsed = match text.splitn(3, '.').collect::<Vec<_>>()[..] {
+        ["any"] => return Ok(None),
+        ["none"] => Some((None, None)),
+        [timestamp, node] => parse(timestamp, node, None),
+        [timestamp, node, expiry] => parse(timestamp, node, Some(expiry)),
+        _ => None,
+    };
+    let (version, field_expires_at) = parsed.ok_or(Failure::Syntax)?;
+    Ok(Some(Watch { key: key.to_vec(), version, field_expires_at }))
 }
 
 /// Takes the user off the front of a transaction's requests, if it is there.
@@ -110,8 +123,8 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     if !call.shard.is_dry_run() && once.is_none() {
         return Err(Failure::text("ERR this is asked by nodes of a cluster"));
     }
-    if let Some(expected) = parse_watched(call.arguments[3])?
-        && call.shard.version_of(call.key)? != expected
+    if let Some(watch) = parse_watch(call.key.bytes, call.arguments[3])?
+        && !watch.holds(call.shard, call.key)?
     {
         call.reply.null_array();
         return Ok(());

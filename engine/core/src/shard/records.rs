@@ -86,6 +86,12 @@ impl Shard {
         self.find::<false>(key)
     }
 
+    /// Whether [`Shard::look`] would have to wait for the disk.
+    pub fn is_on_disk(&self, key: Key<'_>) -> bool {
+        let found = self.replicated.store().peek(key.token, key.bytes, self.now);
+        matches!(found, Lookup::OnDisk | Lookup::Unknown)
+    }
+
     #[inline(always)]
     fn find<const IS_USE: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         if self.is_in_overlay(key.bytes) {

@@ -23,7 +23,8 @@ pub(crate) mod execution;
 
 use std::sync::Arc;
 
-use gridkv_cluster::Version;
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
 use crate::commands::scope::{Memo, PART_TIME, Rights, TransactionScope, run_request};
@@ -34,8 +35,8 @@ use crate::pubsub::published;
 use crate::resp::{Protocol, Reply, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
-use crate::shard::Shard;
 use crate::shard::overlay::{KeyRecord, WriteSet, Written};
+use crate::shard::{Key, Shard};
 
 /// The words of a request, starting with its name.
 pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
@@ -72,13 +73,39 @@ pub struct Transaction {
     pub declined_above: Option<usize>,
 }
 
-/// A watched key, with its version at that time.
+/// A watched key, with its state at the time of `WATCH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     /// The key.
     pub key: Vec<u8>,
     /// `None` if the key had no value.
     pub version: Option<Version>,
+    /// When the next field of a hash expires. That modifies the hash without changing its version.
+    pub field_expires_at: Option<WallTime>,
+}
+
+impl Watch {
+    /// Captures the current state of a key. This needs its value, because only that shows the expiries of fields.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::look`].
+    pub fn of(shard: &mut Shard, key: Key<'_>) -> Result<Self, Error> {
+        let now = shard.now();
+        let record = shard.look(key)?;
+        let hash = record.filter(|record| record.value_type == ValueType::Hash);
+        Ok(Self {
+            key: key.bytes.to_vec(),
+            version: record.map(|record| record.version),
+            field_expires_at: hash.and_then(|hash| Fields::of(hash.value).next_expiry(now)),
+        })
+    }
+
+    /// Whether the key is unmodified. Does not read its value.
+    pub(crate) fn holds(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
+        let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
+        Ok(shard.version_of(key)? == self.version && !has_expired)
+    }
 }
 
 /// How far a transaction has run.
@@ -217,9 +244,9 @@ impl Transaction {
         scope.may_pause = true;
         let TransactionProgress { next, memo, published, out } = progress;
         if self.is_multi && out.is_empty() {
-            for Watch { key, version } in &self.watches {
-                let key = scope.key(key);
-                if scope.of(key.token).version_of(key)? != *version {
+            for watch in &self.watches {
+                let key = scope.key(&watch.key);
+                if !watch.holds(scope.of(key.token), key)? {
                     Reply::new(out, self.protocol).null_array();
                     return Ok(());
                 }

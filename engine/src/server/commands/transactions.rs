@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
 
-use gridkv_cluster::Version;
 use gridkv_core::account::{ENTRY_BYTES, Owner, Share};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Run};
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::Key;
-use gridkv_core::shards::{Shards, for_all};
+use gridkv_core::shards::Shards;
 use gridkv_core::transaction::{Transaction, Watch};
 
 use super::{SessionCall, TaskCall};
@@ -45,16 +44,14 @@ pub(crate) struct Watches(Rc<RefCell<Watched>>);
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// With their versions at that time.
-    keys: BTreeMap<Vec<u8>, Option<Version>>,
+    keys: BTreeMap<Vec<u8>, Watch>,
     /// Counts their memory.
     share: Option<Share>,
 }
 
 impl Watches {
     pub(crate) fn take(&self) -> Vec<Watch> {
-        let watched = self.0.take();
-        watched.keys.into_iter().map(|(key, version)| Watch { key, version }).collect()
+        self.0.take().keys.into_values().collect()
     }
 
     fn has(&self, key: &[u8]) -> bool {
@@ -69,7 +66,7 @@ impl Watches {
             return Err(Failure::text(text));
         }
         let share = watched.share.get_or_insert_with(|| owner.share());
-        share.add(key.len() + ENTRY_BYTES).map_err(|who| {
+        share.add(2 * key.len() + ENTRY_BYTES).map_err(|who| {
             Failure::text(format!("ERR too many bytes are held for {who} (input_limit)"))
         })
     }
@@ -121,48 +118,56 @@ pub(crate) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
         let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
         new.retain(|key| !watches.has(key));
         new.iter().try_for_each(|key| watches.reserve(key, owner))?;
-        let versions = versions_of(&call.handle, new.into_iter().cloned().collect()).await?;
-        watches.0.borrow_mut().keys.extend(versions);
+        let found = capture(&call.handle, new.into_iter().cloned().collect()).await?;
+        watches.0.borrow_mut().keys.extend(found.into_iter().map(|it| (it.key.clone(), it)));
         call.reply_ok();
         Ok(())
     })
 }
 
-/// Keys with the versions of their values; `None` for a key without one.
-async fn versions_of(
-    handle: &Handle,
-    keys: Vec<Vec<u8>>,
-) -> std::result::Result<Vec<(Vec<u8>, Option<Version>)>, Error> {
-    let mut versions = Vec::with_capacity(keys.len());
-    if handle.is_replicated() {
-        for key in keys {
-            let version = handle.on_owner(Access::Read, key.clone(), |shard, key| {
-                let key = shard.key(key);
-                Ok(shard.look(key)?.map(|record| record.version))
-            });
-            versions.push((key, version.await?));
-        }
-        return Ok(versions);
-    }
+/// Captures the state of keys: those in memory on all cores at once, and the others one at a time, so that at most one
+/// value is loaded for the request.
+async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec<Watch>, Error> {
+    let (mut watches, mut remaining) = (Vec::with_capacity(keys.len()), Vec::new());
     let mut by_core: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
     for key in keys {
-        by_core.entry(handle.node().layout.core_of(handle.token_of(&key))).or_default().push(key);
+        if handle.is_replicated() {
+            remaining.push(key);
+        } else {
+            by_core
+                .entry(handle.node().layout.core_of(handle.token_of(&key)))
+                .or_default()
+                .push(key);
+        }
     }
-    // All cores at the same time.
     let mut answers = Vec::with_capacity(by_core.len());
     for (core, keys) in by_core {
         let find = move |shards: &mut Shards| {
-            for_all(&keys, |bytes| {
+            let (mut found, mut on_disk) = (Vec::new(), Vec::new());
+            for bytes in &keys {
                 let key = Key::new(shards.token_key(), bytes);
-                Ok((bytes.clone(), shards.of(key.token).version_of(key)?))
-            })
+                let shard = shards.of(key.token);
+                if shard.is_on_disk(key) {
+                    on_disk.push(bytes.clone());
+                } else {
+                    found.push(Watch::of(shard, key)?);
+                }
+            }
+            Ok((found, on_disk))
         };
         answers.push(handle.start_again_on(core, find).await?);
     }
     for answer in answers {
-        versions.extend(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);
+        let (found, on_disk) = handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??;
+        watches.extend(found);
+        remaining.extend(on_disk);
     }
-    Ok(versions)
+    for key in remaining {
+        let watch =
+            handle.on_owner(Access::Read, key, |shard, key| Watch::of(shard, shard.key(key)));
+        watches.push(watch.await?);
+    }
+    Ok(watches)
 }
 
 /// Whether a client may queue the command.

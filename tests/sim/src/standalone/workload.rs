@@ -201,10 +201,10 @@ impl Connection {
         for key in keys {
             let (token, name) = (token_of(key.as_bytes()), key.clone());
             let (job, answer) = job::repeatable(move |shards| {
-                shards.of(token).version_of(Key { bytes: name.as_bytes(), token })
+                Watch::of(shards.of(token), Key { bytes: name.as_bytes(), token })
             });
-            let Ok(version) = self.call(self.core_of(token), job, answer).await else { return };
-            watches.push(Watch { key: key.clone().into(), version });
+            let Ok(watch) = self.call(self.core_of(token), job, answer).await else { return };
+            watches.push(watch);
         }
         let Some(lists) = lists_in(&self.command(format!("MGET {}", keys.join(" "))).await) else {
             return;
