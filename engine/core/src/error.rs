@@ -33,6 +33,22 @@ pub enum Error {
         /// The longest allowed value.
         max_bytes: usize,
     },
+    /// The values that a transaction reads and writes need more memory than is available to it. Not applied.
+    #[error(
+        "the transaction needs more than the {max_bytes} bytes of memory available to it: split it"
+    )]
+    TransactionOutOfMemory {
+        /// The bytes that were available. They depend on `max_memory`, the free memory and concurrent transactions.
+        max_bytes: usize,
+    },
+    /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log. Not applied.
+    #[error(
+        "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it"
+    )]
+    TransactionTooLarge {
+        /// The size of its log records in that shard.
+        bytes: usize,
+    },
     /// The value is not a decimal integer of 64 bits. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
@@ -70,8 +86,9 @@ pub enum Error {
     /// The value could not be read from disk. Other values may be readable. Not applied.
     #[error(transparent)]
     Read(Box<ReadError>),
-    /// The disk is full. Deletions are accepted, if not always at once, and make room. Not applied.
-    #[error("the disk is full: writes are refused, reads and deletions are served")]
+    /// The disk is full. Deletions of whole keys are accepted, if not always at once, and free space. Removing some
+    /// fields of a hash rewrites it, and is refused. Not applied.
+    #[error("the disk is full: writes are refused, reads and deletions of whole keys are served")]
     DiskFull,
     /// A write to the log has failed, so the shard refuses writes. Not applied.
     #[error("the log has failed: writes are refused, reads are served; see the node's log")]
@@ -199,6 +216,8 @@ impl Error {
             Self::OutOfMemory { .. }
             | Self::KeyTooLarge { .. }
             | Self::ValueTooLarge { .. }
+            | Self::TransactionOutOfMemory { .. }
+            | Self::TransactionTooLarge { .. }
             | Self::NotAnInteger
             | Self::WrongType
             | Self::NotUpgraded

@@ -88,3 +88,63 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
         node.stop();
     }
 }
+
+/// Each request is short, but creates or copies a long value. The cache could make room for all of them.
+#[test]
+fn transaction_memory_is_bounded() {
+    for shape in SHAPES {
+        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "32MiB");
+        let node = Node::open(with(with(bounded, "eviction", "lru"), "max_value", "1MiB"));
+        let mut client = node.connect();
+        client.ask("SETRANGE source 999999 x");
+        let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
+        let script = "return redis.pcall('SETRANGE', KEYS[1], 999999, 'x')";
+        for template in [
+            &["SETRANGE", "KEY", "999999", "x"][..],
+            &["SETBIT", "KEY", "7999999", "1"],
+            &["BITFIELD", "KEY", "SET", "u8", "7999990", "1"],
+            &["COPY", "source", "KEY"],
+            &["BITOP", "NOT", "KEY", "source"],
+            &["EVAL", script, "1", "KEY"],
+        ] {
+            let request =
+                |key| template.iter().map(|it| if *it == "KEY" { key } else { *it }).collect();
+            let requests: Vec<Vec<&str>> = keys.iter().map(|key| request(key.as_str())).collect();
+            let requests: Vec<&[&str]> = requests.iter().map(Vec::as_slice).collect();
+            let refusal = gridkv_tests::client::sentence(&client.try_exec(&requests));
+            assert!(refusal.contains("OOM the transaction needs more"), "{template:?}: {refusal}");
+            assert_eq!(client.ask("DBSIZE"), Value::Integer(1));
+            assert!(client.exec(&requests[..3]).is_some());
+            client.ask("DEL k0 k1 k2");
+        }
+        node.stop();
+    }
+}
+
+/// Only the last value of a key counts, in a transaction and in a script.
+#[test]
+fn rewritten_values_count_once() {
+    let bounded = with(with(builder(SHAPES[0]), "storage", "memory"), "max_memory", "2MiB");
+    let node = Node::open(with(bounded, "max_value", "64KiB"));
+    let mut client = node.connect();
+    assert!(client.exec(&[&["SETRANGE", "k", "60000", "x"][..]; 100]).is_some());
+    let rewrite = "for i = 1, 40 do redis.call('SETRANGE', KEYS[1], 60000, i % 10) end";
+    assert_eq!(client.call(&["EVAL", &format!("{rewrite} return 1"), "1", "k"]), Value::Integer(1));
+    // A failed script goes back to the value that the transaction wrote before it.
+    let failing = format!("{rewrite} error('stop')");
+    let append: &[&str] = &["EVAL", "return redis.call('APPEND', KEYS[1], 'b')", "1", "k"];
+    client.exec(&[&["SET", "k", "a"], append, &["EVAL", &failing, "1", "k"]]);
+    assert_eq!(client.say("GET k"), "ab");
+    node.stop();
+}
+
+#[test]
+fn transaction_above_a_segment_names_the_limit() {
+    let place = tempfile::tempdir().unwrap();
+    let node =
+        Node::open(with(gridkv_tests::data::on_disk(SHAPES[0], place.path()), "segment", "1MiB"));
+    let requests = ["{t}a", "{t}b", "{t}c"].map(|key| ["SETRANGE", key, "400000", "x"]);
+    let refusal = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
+    assert!(gridkv_tests::client::sentence(&refusal).contains("log segment"), "{refusal:?}");
+    node.stop();
+}

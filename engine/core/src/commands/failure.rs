@@ -58,6 +58,7 @@ impl fmt::Display for Failure {
                 Error::OutOfMemory { .. }
                 | Error::NotApplied { why: Why::Refused(Reason::OutOfMemory) },
             ) => f.write_str("OOM command not allowed when used memory > 'maxmemory'."),
+            Self::Store(error @ Error::TransactionOutOfMemory { .. }) => write!(f, "OOM {error}"),
             Self::Store(Error::WrongType) => {
                 f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
             }

@@ -162,6 +162,14 @@ impl<'s> TransactionScope<'s> {
         Ok(audience.count)
     }
 
+    /// Fails if a write has exceeded the transaction's memory bound, so that it cannot commit.
+    pub(crate) fn check_writes(&self) -> Result<(), Error> {
+        match &self.place {
+            Place::Core(shards) => shards.iter().try_for_each(Shard::check_write_set),
+            Place::Shard(shard) => shard.check_write_set(),
+        }
+    }
+
     /// Whether the turn has taken enough work, and the rest of the transaction can wait for a later one.
     pub(crate) fn must_pause(&self) -> bool {
         self.may_pause && self.script.is_none() && self.effort().is_spent()

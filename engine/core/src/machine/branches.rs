@@ -18,6 +18,7 @@ use crate::disk_queue::{QueueId, Waiting};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::{BranchId, Gated, Locks};
+use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shards::Shards;
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
@@ -69,9 +70,27 @@ pub(super) struct Branches {
     all: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
     runnable: VecDeque<BranchId>,
+    /// The bytes of values that each large transaction holds. They count until its branch unlocks.
+    large: BTreeMap<BranchId, usize>,
 }
 
 impl Branches {
+    /// Runs a step of a transaction that may copy or write values, within what the others leave of the core's budget.
+    fn metered<T>(
+        &mut self,
+        id: BranchId,
+        execution: &mut Execution,
+        step: impl FnOnce(&mut Execution) -> T,
+    ) -> T {
+        let others = self.large.iter().filter(|(its, _)| **its != id);
+        execution.concurrent_bytes = others.map(|(_, bytes)| bytes).sum();
+        let result = step(execution);
+        if execution.value_bytes() > SMALL_TRANSACTION_BYTES {
+            self.large.insert(id, execution.value_bytes());
+        }
+        result
+    }
+
     pub(super) fn has_runnable(&self) -> bool {
         !self.runnable.is_empty()
     }
@@ -251,6 +270,7 @@ impl Core {
             branch.state = *next.as_ref().unwrap_or(&BranchState::Reporting);
             branch.failure = next.err();
             if branch.state == BranchState::Reporting {
+                self.branches.large.remove(&id);
                 self.unlock(&mut branch);
             }
             if branch.state == BranchState::Voting {
@@ -275,7 +295,7 @@ impl Core {
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {
-            execution.copy(self.id, &mut self.shards)?;
+            self.branches.metered(id, execution, |it| it.copy(self.id, &mut self.shards))?;
             return Ok(BranchState::Copied);
         }
         if let Some(core) = execution.next_core() {
@@ -291,7 +311,7 @@ impl Core {
         {
             return Err(Error::Busy.into());
         }
-        execution.run(&mut self.shards)?;
+        self.branches.metered(id, execution, |it| it.run(&mut self.shards))?;
         let needs_votes = execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.stop(self.id).commit);
         if !needs_votes {

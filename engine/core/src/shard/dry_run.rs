@@ -187,10 +187,7 @@ impl Shard {
         }
         let replaced = self.has(Key { bytes: mutation.key, token })?;
         let version = self.clock.tick(self.now);
-        let Some(Overlay::WriteSet(writes)) = &mut self.overlay else {
-            unreachable!("the overlay is a write set")
-        };
-        writes.write(token, &Mutation { version, ..mutation });
+        self.stage(token, &Mutation { version, ..mutation })?;
         Ok(replaced)
     }
 

@@ -3,6 +3,12 @@
 //!
 //! While a transaction is open its writes are kept aside; all other keys are read from the store. So a command that
 //! has to wait for the disk leaves nothing behind, and the whole transaction is run again.
+//!
+//! # Memory
+//!
+//! A short request can create or copy a long value, so the size of a request does not bound its write set. Each write
+//! is therefore checked against [`Shard::transaction_bytes_max`] before its value is copied. A refusal is permanent for
+//! that write set: a transaction commits all of its writes or none.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +17,11 @@ use gridkv_storage::Record;
 
 use super::{Overlay, Shard, Versioned};
 use crate::error::Error;
+
+/// A transaction may always hold this many bytes of values, whatever other transactions hold.
+pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
+/// The most bytes of values that a transaction may hold, unless two values of the maximum size are larger.
+const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 
 /// A key with its record, whichever shard owns it.
 #[derive(Clone)]
@@ -41,7 +52,14 @@ pub(crate) struct WriteSet {
     writes: BTreeMap<Vec<u8>, Write>,
     /// What was replaced since the first of the marks that are set: see [`WriteSet::mark`].
     replaced: Vec<(Vec<u8>, Option<Write>)>,
-    mark_count: usize,
+    /// The length of `replaced` at each mark that is set.
+    marks: Vec<usize>,
+    /// Bytes of the values in `writes` and `replaced`.
+    bytes: usize,
+    /// Bytes that the other large transactions of the core hold.
+    pub(crate) concurrent_bytes: usize,
+    /// Set when a write has exceeded the memory bound.
+    refusal: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -54,9 +72,15 @@ struct Write {
     value_type: ValueType,
     version: Version,
     expires_at: Option<WallTime>,
+    /// The index in `replaced` at which the key was last saved. It may be stale.
+    saved_at: usize,
 }
 
 impl Write {
+    fn bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Vec::len)
+    }
+
     fn mutation<'a>(&'a self, key: &'a [u8]) -> Mutation<'a> {
         let Self { value_type, version, expires_at, .. } = *self;
         Mutation { key, value: self.value.as_deref(), value_type, version, expires_at }
@@ -71,9 +95,23 @@ impl WriteSet {
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
             let value_type = record.as_ref().map(|record| record.value_type).unwrap_or_default();
             let value = record.map(|record| record.value);
-            (key, Write { is_new: false, token, value, value_type, version, expires_at })
+            (
+                key,
+                Write { is_new: false, token, value, value_type, version, expires_at, saved_at: 0 },
+            )
         };
-        Self { writes: found.into_iter().map(read).collect(), ..Self::default() }
+        let writes: BTreeMap<_, _> = found.into_iter().map(read).collect();
+        Self { bytes: writes.values().map(Write::bytes).sum(), writes, ..Self::default() }
+    }
+
+    /// Bytes of the values that it holds.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Fails if a write has exceeded the memory bound.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.refusal.clone().map_or(Ok(()), Err)
     }
 
     /// Its writes, in the order in which they were made.
@@ -91,25 +129,28 @@ impl WriteSet {
     /// Marks the writes so far: later ones can be taken back, at the cost of what they replace. Each mark ends with
     /// [`WriteSet::keep`] or [`WriteSet::take_back`], the latest first.
     pub(super) fn mark(&mut self) -> usize {
-        self.mark_count += 1;
+        self.marks.push(self.replaced.len());
         self.replaced.len()
     }
 
     /// Keeps the writes since the latest mark.
     pub(super) fn keep(&mut self) {
-        self.mark_count -= 1;
-        if self.mark_count == 0 {
-            self.replaced = Vec::new();
+        self.marks.pop();
+        if self.marks.is_empty() {
+            let replaced = std::mem::take(&mut self.replaced);
+            self.bytes -=
+                replaced.iter().flat_map(|(_, write)| write).map(Write::bytes).sum::<usize>();
         }
     }
 
     /// Takes back the writes since the latest mark, which was set at `mark`.
     pub(super) fn take_back(&mut self, mark: usize) {
         for (key, before) in self.replaced.drain(mark..).rev() {
-            match before {
-                Some(write) => drop(self.writes.insert(key, write)),
-                None => drop(self.writes.remove(&key)),
-            }
+            let dropped = match before {
+                Some(write) => self.writes.insert(key, write),
+                None => self.writes.remove(&key),
+            };
+            self.bytes -= dropped.as_ref().map_or(0, Write::bytes);
         }
         self.keep();
     }
@@ -124,8 +165,27 @@ impl WriteSet {
         Record::of(&write.mutation(key))
     }
 
-    pub(super) fn write(&mut self, token: Token, mutation: &Mutation<'_>) {
+    /// Adds a write, unless `check` refuses the bytes that the set would then hold.
+    fn write(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        check: impl FnOnce(usize) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
+        let known = self.writes.get_mut(key);
+        // A rollback needs only the first version of a key after a mark.
+        let saved_at = known.as_ref().map_or(usize::MAX, |known| known.saved_at);
+        let is_saved = |mark: &usize| {
+            saved_at >= *mark && self.replaced.get(saved_at).is_some_and(|(its, _)| its == key)
+        };
+        let must_save = !self.marks.last().is_none_or(is_saved);
+        let freed = known.as_ref().filter(|_| !must_save).map_or(0, |known| known.bytes());
+        let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
+        if bytes > self.bytes {
+            check(bytes).inspect_err(|error| self.refusal = Some(error.clone()))?;
+        }
+        self.bytes = bytes;
         let write = Write {
             is_new: true,
             token,
@@ -133,14 +193,16 @@ impl WriteSet {
             value_type,
             version,
             expires_at,
+            saved_at: if must_save { self.replaced.len() } else { saved_at },
         };
-        let before = match self.writes.get_mut(key) {
+        let before = match known {
             Some(known) => Some(std::mem::replace(known, write)),
             None => self.writes.insert(key.to_vec(), write),
         };
-        if self.mark_count > 0 {
+        if must_save {
             self.replaced.push((key.to_vec(), before));
         }
+        Ok(())
     }
 
     /// The writes as mutations, in the order in which they were written.
@@ -153,6 +215,54 @@ impl WriteSet {
 }
 
 impl Shard {
+    /// The most bytes of values that one transaction may hold. The large transactions of a core may hold twice as much
+    /// together.
+    ///
+    /// Under a memory limit this is the larger of an eighth of the limit and half of the free memory, because a commit
+    /// copies the values into the store. It always suffices to copy one value of the maximum size.
+    fn transaction_bytes_max(&self) -> usize {
+        let allowed = self.memory_limit.map_or(u64::MAX, |(limit, _)| {
+            let free = limit.saturating_sub(self.replicated.store().stats().memory_bytes);
+            (limit / 8).max(free / 2).saturating_mul(self.count.into())
+        });
+        let allowed = usize::try_from(allowed.min(TRANSACTION_BYTES_MAX)).unwrap_or(usize::MAX);
+        allowed.max(self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES))
+    }
+
+    /// Checks that a transaction may hold `bytes` of values while the others of this core hold `concurrent_bytes`.
+    #[inline]
+    pub(crate) fn check_transaction_bytes(
+        &self,
+        bytes: usize,
+        concurrent_bytes: usize,
+    ) -> Result<(), Error> {
+        if bytes <= SMALL_TRANSACTION_BYTES {
+            return Ok(());
+        }
+        let own = self.transaction_bytes_max();
+        let shared = own.saturating_mul(2).saturating_sub(concurrent_bytes);
+        let max_bytes = own.min(shared).max(SMALL_TRANSACTION_BYTES);
+        if bytes <= max_bytes { Ok(()) } else { Err(Error::TransactionOutOfMemory { max_bytes }) }
+    }
+
+    /// Adds a write to the open write set.
+    pub(super) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<(), Error> {
+        let mut writes = self.suspend_write_set();
+        let concurrent_bytes = writes.concurrent_bytes;
+        let check = |bytes| self.check_transaction_bytes(bytes, concurrent_bytes);
+        let staged = writes.write(token, mutation, check);
+        self.resume_write_set(writes);
+        staged
+    }
+
+    /// Fails if a write of the open transaction has exceeded the memory bound.
+    pub(crate) fn check_write_set(&self) -> Result<(), Error> {
+        match &self.overlay {
+            Some(Overlay::WriteSet(writes)) => writes.check(),
+            _ => Ok(()),
+        }
+    }
+
     /// Runs `work` on a transaction that was begun before, and leaves it unwritten.
     pub(crate) fn with_write_set<T>(
         &mut self,
@@ -202,7 +312,13 @@ impl Shard {
             return Ok(());
         }
         let admitted = self.replicated.store_mut().admit(mutations, self.now);
-        admitted.map_err(|refused| self.refused(refused))
+        admitted.map_err(|refused| match refused {
+            // Each value was checked when it was written.
+            gridkv_storage::Error::TooLarge { value_bytes, .. } if mutations.len() > 1 => {
+                Error::TransactionTooLarge { bytes: value_bytes }
+            }
+            refused => self.refused(refused),
+        })
     }
 
     /// Like [`Shard::admit`], for mutations that were admitted before. If others have taken their memory since, the store
@@ -240,7 +356,8 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// The errors of `work`, and for its writes those of [`Shard::set`].
+    /// The errors of `work`, and for its writes those of [`Shard::set`], [`Error::TransactionOutOfMemory`] and
+    /// [`Error::TransactionTooLarge`].
     pub fn transaction<T, E: From<Error>>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -273,7 +390,7 @@ impl Shard {
     /// As [`Shard::write`]; [`Error::Busy`] if the transaction must be run again.
     pub(crate) fn admit_write_set(&mut self) -> Result<(), Error> {
         let writes = self.suspend_write_set();
-        let admitted = self.admit(&writes.mutations());
+        let admitted = writes.check().and_then(|()| self.admit(&writes.mutations()));
         self.resume_write_set(writes);
         admitted
     }
@@ -281,6 +398,7 @@ impl Shard {
     /// Admits and applies the writes of the transaction, or drops them. Fails like [`Shard::admit_write_set`].
     pub(crate) fn commit_write_set(&mut self) -> Result<(), Error> {
         let writes = self.suspend_write_set();
+        writes.check()?;
         let mutations = writes.mutations();
         self.admit(&mutations).map(|()| self.apply_all(&mutations))
     }

@@ -28,7 +28,7 @@ use crate::shard::overlay::{KeyRecord, WriteSet};
 use crate::shard::{Key, Shard, Versioned};
 use crate::shards::Shards;
 
-/// Largest total length of the values that a transaction may copy, in bytes.
+/// Largest total length of the values that a transaction copies, and of its replies, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 
 /// A transaction, by its client's core and a number that this one gives out.
@@ -100,8 +100,11 @@ pub(crate) struct Execution {
     pub(crate) progress: TransactionProgress,
     /// The reports that the client's core has to wait for.
     pub(crate) report_count: usize,
+    /// Bytes that the other large transactions of the current core hold.
+    pub(crate) concurrent_bytes: usize,
     /// In the order of tokens, and so of cores. They move into the overlay when it runs.
     keys: Vec<WantedKey>,
+    /// Bytes of the values that it has copied or written.
     value_bytes: usize,
     overlay: Option<WriteSet>,
     /// The latest time at which a record was copied: all expiries are judged by it.
@@ -139,6 +142,7 @@ impl Execution {
             stops,
             progress: TransactionProgress::default(),
             report_count: 1,
+            concurrent_bytes: 0,
             value_bytes: 0,
             overlay: None,
             now: WallTime::EPOCH,
@@ -207,6 +211,7 @@ impl Execution {
                 Err(Error::Busy) => is_complete = false,
                 copied => self.value_bytes += copied?,
             }
+            shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
             shard.effort().add_time(PART_TIME);
             if shard.effort().is_spent() || (!is_complete && shard.lacks_enough()) {
                 break;
@@ -234,6 +239,7 @@ impl Execution {
                 found
             }))
         });
+        overlay.concurrent_bytes = self.concurrent_bytes;
         let present = shard.now();
         shard.set_now(self.now);
         let run = |shard: &mut Shard| {
@@ -241,10 +247,11 @@ impl Execution {
         };
         let ran = shard.with_write_set(&mut overlay, run);
         shard.set_now(present);
+        self.value_bytes = overlay.bytes();
         assert!(!shard.lacks_something(), "a transaction uses only the keys that it names");
         self.check_size(self.progress.out.len())?;
         if let Err(error) = ran {
-            self.overlay = Some(overlay);
+            self.overlay = (error == Error::Busy).then_some(overlay);
             return Err(error.into());
         }
         for write in overlay.into_written() {
@@ -259,6 +266,11 @@ impl Execution {
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
         (shards.have_logs() || shards.iter().any(Shard::has_memory_limit))
             && self.stops.iter().filter(|stop| !stop.commit.writes.is_empty()).count() > 1
+    }
+
+    /// Bytes of the values that it has copied or written.
+    pub(crate) const fn value_bytes(&self) -> usize {
+        self.value_bytes
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {

@@ -235,6 +235,7 @@ impl Transaction {
     /// # Errors
     ///
     /// [`Error::Busy`] if it has to go on later: a record is on disk, or the turn has taken enough work.
+    /// [`Error::TransactionOutOfMemory`] ends the transaction.
     pub(crate) fn resume<'s>(
         &'s self,
         scope: TransactionScope<'s>,
@@ -302,6 +303,6 @@ impl Transaction {
             Some(begun_at) => scope.effort().add_since(begun_at),
             None => scope.effort().add_time(PART_TIME),
         }
-        result
+        scope.check_writes().and(result)
     }
 }
