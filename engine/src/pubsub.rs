@@ -13,6 +13,7 @@ use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::error::Error;
 use gridkv_core::glob;
 use gridkv_core::pubsub::directory::{Listener, Subscriber};
+use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::{Topic, TopicKind};
 use gridkv_core::shard::KEY_BYTES_MAX;
 
@@ -133,10 +134,15 @@ impl Handle {
         let (sender, answer) = oneshot::async_channel();
         let publish = move |runtime: &mut Runtime| {
             let routing = &mut runtime.state.routing;
-            let count = routing.router.publish(TopicKind::Channel, &channel, &payload);
+            let count = routing.router.publish(
+                &mut Publisher::default(),
+                TopicKind::Channel,
+                &channel,
+                &payload,
+            );
             // The receiver may have been dropped.
             let answer = move |_: &mut Runtime| _ = sender.send(count);
-            if routing.router.is_full() {
+            if routing.router.is_congested() {
                 routing.held.push(Box::new(answer));
             } else {
                 answer(runtime);

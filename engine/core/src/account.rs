@@ -70,7 +70,8 @@ impl Effort {
     /// What any request counts, besides its bytes.
     pub const REQUEST: usize = 4 << 10;
 
-    pub(crate) fn new(clock: Rc<dyn Clock>) -> Self {
+    /// A counter at zero. `clock` times long work.
+    pub fn new(clock: Rc<dyn Clock>) -> Self {
         Self { spent: Account::default(), clock }
     }
 

@@ -12,10 +12,12 @@ use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{NodeId, Now, ShardRange};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
+use gridkv_core::pubsub::router::Router;
 use gridkv_core::pubsub::streams::Streams;
+use gridkv_core::reply_to::LinkId;
 
 use super::Cluster;
-use super::link::{Target, WAITING_BYTES_MAX};
+use super::link::{Link, Target, WAITING_BYTES_MAX};
 use super::links::Links;
 use crate::runtime::{CoreState, Runtime};
 
@@ -23,24 +25,44 @@ fn state_of(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
 }
 
-/// Queues a message. Returns `false` when it would not arrive.
-fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
+/// Pub/sub may fill this much of a link's queue. The rest is left to replication.
+const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
+
+/// The link for this core's messages to a member; `None` if it cannot receive any.
+fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
     let topology =
-        state_of(core).map(|state| &state.topology).filter(|it| it.version >= VERSION_PUBSUB);
-    let Some((member, (first, _))) = topology.and_then(|it| it.by_node(to)).zip(core.shards.ends())
+        state_of(core).map(|state| &state.topology).filter(|it| it.version >= VERSION_PUBSUB)?;
+    let (member, (first, _)) = topology.by_node(to).zip(core.shards.ends())?;
+    let shard = ShardRange::owner(first, member.shard_count).0;
+    Some(links.dial(Target { node: Some(to), address: member.address, shard }))
+}
+
+/// Queues a control message or a batch of changed keys. Returns `false` when it would not arrive.
+fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
+    let has_room = |link: &mut Link| !link.is_failing() && link.waiting_bytes() <= LINK_BYTES_MAX;
+    let id = link_to(links, core, to).filter(|id| links.get(*id).is_some_and(has_room));
+    id.map(|id| links.push(id, Kind::PubSub, message.encode())).is_some()
+}
+
+/// Queues a batch of published messages. Returns `false` when some of them may not arrive.
+fn send_messages(
+    links: &mut Links,
+    core: &Core,
+    router: &mut Router,
+    to: NodeId,
+    mut entries: Vec<u8>,
+) -> bool {
+    let Some((id, link)) = link_to(links, core, to).and_then(|id| Some((id, links.get(id)?)))
     else {
         return false;
     };
-    let shard = ShardRange::owner(first, member.shard_count).0;
-    let id = links.dial(Target { node: Some(to), address: member.address, shard });
-    // The other half is left to replication.
-    let has_room = links
-        .get(id)
-        .is_some_and(|link| !link.is_failing() && link.waiting_bytes() <= WAITING_BYTES_MAX / 2);
-    if has_room {
-        links.push(id, Kind::PubSub, message.encode());
+    let (waiting_bytes, is_failing) = (link.waiting_bytes(), link.is_failing());
+    let is_complete = router.admit_to_link(to, waiting_bytes > LINK_BYTES_MAX, &mut entries);
+    // A failed link keeps its queue until the next attempt, which succeeds if the peer has just restarted.
+    if !entries.is_empty() {
+        links.push(id, Kind::PubSub, PeerMessage::Messages(entries).encode());
     }
-    has_room
+    is_complete && !is_failing && waiting_bytes <= WAITING_BYTES_MAX
 }
 
 impl Runtime {
@@ -52,9 +74,12 @@ impl Runtime {
         };
         let Cluster { links, announcer, has_answers, .. } = &mut **cluster;
         while let Some((to, message)) = routing.router.poll_peer() {
-            let is_sent = send(links, core, to, &message);
-            counters.unsent_messages +=
-                u64::from(!is_sent && matches!(message, PeerMessage::Messages(_)));
+            if let PeerMessage::Messages(entries) = message {
+                let is_sent = send_messages(links, core, &mut routing.router, to, entries);
+                counters.unsent_messages += u64::from(!is_sent);
+            } else {
+                send(links, core, to, &message);
+            }
         }
         let directory = &*node.pubsub.directory;
         if let Some(announcer) = announcer

@@ -68,6 +68,8 @@ pub(super) fn build_core(
         id,
         node: Arc::clone(node),
         routing: Routing::new(id, &core, &node.pubsub),
+        #[cfg(feature = "node")]
+        feed: Feed::new(id, Arc::clone(&node.pubsub.directory), core.effort().clone()),
         core,
         #[cfg(feature = "node")]
         cluster: cluster.transpose()?.map(Box::new),
@@ -79,8 +81,6 @@ pub(super) fn build_core(
         io,
         settings: node.config.clone(),
         paused: None,
-        #[cfg(feature = "node")]
-        feed: Feed::new(id, Arc::clone(&node.pubsub.directory)),
         #[cfg(feature = "node")]
         scripts: ScriptCache::default(),
         counters: Counters::default(),

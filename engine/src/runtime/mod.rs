@@ -335,10 +335,12 @@ impl Runtime {
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
         #[cfg(feature = "node")]
-        let (subscriber_count, tracking_counts) =
-            (self.state.feed.subscriber_count(), self.state.feed.trackers.counts());
+        let (subscriber_count, tracking_counts, shared_bytes) = {
+            let Feed { fanout, trackers, .. } = &self.state.feed;
+            (fanout.subscriptions.subscriber_count(), trackers.counts(), fanout.shared_bytes())
+        };
         #[cfg(not(feature = "node"))]
-        let (subscriber_count, tracking_counts) = Default::default();
+        let (subscriber_count, tracking_counts, shared_bytes) = (0, [0; 3], 0);
         Snapshot {
             subscriber_count,
             tracking_counts,
@@ -347,10 +349,10 @@ impl Runtime {
             store,
             log,
             client_count: self.server.client_count() as u64,
-            client_bytes: self.server.client_bytes() as u64,
+            client_bytes: (self.server.client_bytes() + shared_bytes) as u64,
             waiting_bytes: self.state.core.waiting_bytes() as u64,
             copied_bytes: self.state.core.copied_bytes() as u64,
-            unread_bytes: self.state.unread.bytes() as u64,
+            unread_bytes: (self.state.unread.bytes() + shared_bytes) as u64,
             longest: self.state.turns.longest(),
         }
     }

@@ -14,6 +14,8 @@ use gridkv_core::machine::Core;
 use gridkv_core::pubsub::directory::Directory;
 #[cfg(feature = "node")]
 use gridkv_core::pubsub::published;
+#[cfg(feature = "node")]
+use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::router::{Backlog, Router};
 #[cfg(feature = "node")]
 use gridkv_core::pubsub::streams::Streams;
@@ -121,10 +123,14 @@ impl CoreState {
     /// Sends the messages that have come with the reply of a transaction, and returns the reply.
     #[inline]
     #[cfg(feature = "node")]
-    pub(crate) fn publish_attached<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
+    pub(crate) fn publish_attached<'b>(
+        &mut self,
+        publisher: &mut Publisher,
+        bytes: &'b [u8],
+    ) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
-            self.routing.router.publish_all(entries);
+            self.routing.router.publish_all(publisher, entries);
         }
         reply
     }

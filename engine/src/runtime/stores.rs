@@ -90,7 +90,7 @@ impl Runtime {
                         server.deliver(state, reply_slot, part, &bytes);
                     }
                     CoreOutput::Reply(reply_slot, mut reply) => {
-                        reply.truncate(state.publish_attached(&reply).len());
+                        reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
                         server.deliver_pieces(state, reply_slot, vec![reply]);
                     }
                     CoreOutput::Declined(reply_slot, reads) => {

@@ -500,7 +500,11 @@ impl Server {
         part: Part,
         bytes: &[u8],
     ) {
-        let bytes = if part == Part::Reply { state.publish_attached(bytes) } else { bytes };
+        let bytes = if part == Part::Reply {
+            self.publish_attached(state, reply_slot, bytes)
+        } else {
+            bytes
+        };
         if part == Part::Failed {
             state.counters.errors.count(bytes);
         } else {
@@ -521,7 +525,7 @@ impl Server {
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "output_limit reached: disconnecting");
-            session.phase = Phase::Lingering(state.now);
+            session.abort(state.now);
             self.ring.close(id);
         }
         self.put(session);
@@ -595,7 +599,7 @@ impl Server {
 
     /// Puts back a session that was taken, and counts its unread replies.
     fn put(&mut self, mut session: Box<Session>) {
-        let unread_bytes = session.unread_bytes();
+        let unread_bytes = session.private_bytes();
         if session.counted_bytes == 0 && unread_bytes > 0 {
             // Without output before, the client has left nothing unread.
             session.output_moved_at = self.turn_at;
@@ -641,6 +645,7 @@ fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long
 /// are logged.
 fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
+    session.replies.fill_output(|| state.feed.fanout.piece_bytes());
     let CoreState { core, latencies, counters, now, .. } = state;
     let mut longest = Duration::ZERO;
     let leave = |held: HeldRequests, count| {

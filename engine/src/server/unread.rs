@@ -17,23 +17,23 @@ impl Server {
     pub(super) fn cut_unread(&mut self, state: &mut CoreState, limit: usize, since: Instant) {
         let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
-        staying.retain(|it| it.unread_bytes() > 0 && !is_leaving(it));
-        let mut bytes: usize = staying.iter().map(|it| it.unread_bytes()).sum();
+        staying.retain(|it| it.private_bytes() > 0 && !is_leaving(it));
+        let mut bytes: usize = staying.iter().map(|it| it.private_bytes()).sum();
         while bytes > limit {
             let average = bytes / staying.len();
             let at = (0..staying.len())
-                .filter(|at| staying[*at].unread_bytes() >= average)
+                .filter(|at| staying[*at].private_bytes() >= average)
                 .min_by_key(|at| staying[*at].still_since())
                 .expect("a client has at least the average");
             if staying[at].still_since() > since {
                 return;
             }
             let session = staying.swap_remove(at);
-            bytes -= session.unread_bytes();
+            bytes -= session.private_bytes();
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "waiting_limit reached by unread replies: disconnecting");
-            session.phase = Phase::Lingering(state.now);
+            session.abort(state.now);
             self.ring.close(session.connection);
         }
     }

@@ -1,6 +1,6 @@
 //! Clients that publish and subscribe.
 
-use gridkv_tests::client::{End, encode, ok, text};
+use gridkv_tests::client::{Client, End, encode, ok, text};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
@@ -148,5 +148,84 @@ fn users_have_only_their_channels() {
     assert_eq!(admin.ask("ACL SETUSER app resetchannels"), ok());
     assert!(app.say("EXEC").starts_with("NOPERM"));
     assert_eq!(subscriber.rest().1, End::Closed);
+    node.stop();
+}
+
+/// The subscribers of `a` read nothing until the end. Their backlogs add up to many times `waiting_limit`, and are
+/// stored once.
+#[test]
+fn slow_subscribers_delay_no_other_channel() {
+    for (subscribe, publish) in
+        [("SUBSCRIBE a", "PUBLISH"), ("PSUBSCRIBE a*", "PUBLISH"), ("SSUBSCRIBE a", "SPUBLISH")]
+    {
+        let node = Node::open(with(builder(SHAPES[0]), "waiting_limit", "8MiB"));
+        let mut slow = [(); 4].map(|()| node.connect());
+        slow.iter_mut().for_each(|it| drop(it.ask(subscribe)));
+        let (mut other, mut publisher) = (node.connect(), node.connect());
+        other.ask("SUBSCRIBE b");
+        let payload =
+            |number: usize| format!("{number}{}", "m".repeat([100_000, 2_000][number % 2]));
+        for number in 0..600 {
+            assert_eq!(publisher.say(&format!("{publish} a {}", payload(number))), "4");
+            assert_eq!(publisher.say("PUBLISH b m"), "1");
+            assert_eq!(other.heard(), "message b m");
+        }
+        assert!(info(&mut publisher, "used_memory_clients") < 45 << 20);
+        for subscriber in &mut slow {
+            subscriber.send(&["PING"]);
+            (0..600).for_each(|it| {
+                assert!(subscriber.heard().ends_with(&format!(" a {}", payload(it))))
+            });
+            assert!(subscriber.heard().starts_with("pong"));
+        }
+        node.stop();
+    }
+}
+
+fn info(client: &mut Client, name: &str) -> usize {
+    let all = text(&client.ask("INFO"));
+    let value = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.expect("the field exists").trim().parse().expect("a number")
+}
+
+/// A client cannot keep its backlog by unsubscribing.
+#[test]
+fn shared_backlog_limit_cuts_off_its_holders() {
+    let small = with(with(builder(SHAPES[0]), "waiting_limit", "32MiB"), "max_value", "1MiB");
+    let node = Node::open(small);
+    let (mut quick, mut publisher) = (node.connect(), node.connect());
+    quick.ask("PSUBSCRIBE *");
+    let mut holders = Vec::new();
+    for channel in 0..4 {
+        let mut holder = node.connect();
+        holder.ask(&format!("SUBSCRIBE {channel}"));
+        let publish = format!("PUBLISH {channel} {}", "m".repeat(1_000_000));
+        for _ in 0..28 {
+            publisher.ask(&publish);
+            assert!(quick.heard().starts_with("pmessage"));
+        }
+        holder.send(&["UNSUBSCRIBE"]);
+        holders.push(holder);
+        assert!(info(&mut publisher, "gridkv_unread_bytes") < 38 << 20);
+    }
+    assert!(info(&mut publisher, "client_output_buffer_limit_disconnections") >= 2);
+    drop(holders);
+    node.stop();
+}
+
+#[test]
+fn publishing_scripts_disconnect_no_bystander() {
+    let node = Node::start(SHAPES[0]);
+    let (mut idle, mut publisher) = (node.connect(), node.connect());
+    idle.ask("SUBSCRIBE quiet");
+    let mut busy = [(); 10].map(|()| node.connect());
+    busy.iter_mut().for_each(|it| drop(it.ask("SUBSCRIBE busy")));
+    let script = "return redis.call('PUBLISH', 'busy', string.rep('x', 1000000))";
+    publisher.send_raw(&encode(&["EVAL", script, "0"]).repeat(150));
+    (0..150).for_each(|_| drop(publisher.reply()));
+    assert_eq!(publisher.say("PUBLISH quiet m"), "1");
+    assert_eq!(idle.heard(), "message quiet m");
+    assert_eq!(publisher.say("PUBSUB NUMSUB busy"), "busy 10");
+    drop(busy);
     node.stop();
 }

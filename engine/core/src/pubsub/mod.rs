@@ -10,6 +10,7 @@
 //!
 //! - [`directory`]: who wants which topic; [`announcer`] tells the other nodes
 //! - [`router`]: batches for cores and nodes; [`published`]: the messages of a transaction
+//! - [`subscriptions`]: those of one core's clients; [`fanout`]: queues messages on their connections
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them; [`streams`]: whether the
 //!   changes of other nodes arrive
 //!
@@ -21,9 +22,12 @@
 pub mod announcer;
 pub mod changed;
 pub mod directory;
+pub mod fanout;
 pub mod published;
+mod reserve;
 pub mod router;
 pub mod streams;
+pub mod subscriptions;
 #[cfg(test)]
 mod tests;
 pub mod tracking;

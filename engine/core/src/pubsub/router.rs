@@ -1,47 +1,91 @@
 //! One core's batches of messages and changed keys, for the cores and nodes that want them.
 //!
-//! # Bounds
+//! # Backpressure and loss
 //!
-//! Publishers wait while a core has [`WORK_MAX`] to deliver. Other nodes, scripts and writers cannot be made to wait for
-//! that: beyond [`BYTES_MAX`] their entries are dropped, and the core is told.
+//! The backlog of a core is what its [fan-out](super::fanout) has not processed yet. It depends on CPU time only, never on
+//! how fast subscribers read. As it grows past the [`Limits`]:
+//!
+//! 1. Each [`Publisher`] that keeps adding to it waits before its next command that can publish.
+//! 2. All publishers wait.
+//! 3. Messages that cannot wait (those of other nodes, and of transactions in flight) are dropped, except for a reserve
+//!    for quiet channels. The core is notified of each channel that has lost one, and disconnects only its subscribers.
+//!
+//! Invalidations have a separate limit. Beyond it they are replaced by one for all keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use gridkv_cluster::wire::pubsub::{ChangesHead, Entry, PeerMessage, Position, TopicKind};
+use gridkv_cluster::wire::pubsub::{ChangesHead, Entry, PeerMessage, Position, Topic, TopicKind};
 use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 
 use super::changed::ChangedKeys;
 use super::directory::{Audience, Directory};
+use super::reserve::Reserve;
 use super::streams::HEARTBEAT;
 use crate::account::Effort;
+use crate::replies::shared::REFERENCE_BYTES;
 
-/// Bytes that a core has to write to its subscribers, beyond which publishers wait. Several turns of it, so that each
-/// of thousands of subscribers gets many messages by one send.
-pub const WORK_MAX: usize = 4 * Effort::TURN;
-/// Bytes of entries that may wait for one core.
-pub const BYTES_MAX: usize = 64 << 20;
+/// Bytes of invalidations that may wait for one core.
+const INVALIDATION_BYTES_MAX: usize = 64 << 20;
+/// The fan-out never copies a longer message for each subscriber.
+pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
 /// What a message to one subscriber counts, besides its bytes.
 pub const DELIVERY_WORK: usize = 64;
 /// Most audiences that are kept, and the longest name among them.
 const KEPT_COUNT_MAX: usize = 4_096;
 const KEPT_NAME_BYTES_MAX: usize = 256;
 
-/// What all cores have posted to one of them, and it has not delivered yet.
+/// Limits on the backlog of one core. Work is counted as in [`Effort`].
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The work beyond which the core is congested.
+    pub work: usize,
+    /// The work that one publisher may add during a congestion before it waits.
+    pub publisher_work: usize,
+    /// The bytes of messages beyond which they are dropped. All publishers wait from half of it on.
+    pub bytes: usize,
+    /// The additional bytes for quiet channels, in a core's backlog or on a link to a peer.
+    pub reserve_bytes: usize,
+}
+
+impl Default for Limits {
+    /// Allows several event loop iterations of work, so that each of thousands of subscribers gets many messages per send.
+    fn default() -> Self {
+        Self {
+            work: 4 * Effort::TURN,
+            publisher_work: 256 << 10,
+            bytes: 128 << 20,
+            reserve_bytes: 8 << 20,
+        }
+    }
+}
+
+/// What one connection has added to congested cores. The default has never published.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Publisher {
+    /// The congestion that `work` belongs to, counted from 1.
+    congestion: u64,
+    work: usize,
+}
+
+/// Whether a command publishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    /// `PUBLISH` or `SPUBLISH`.
+    Publishes,
+    /// A transaction or a script. It waits only if its connection has published before.
+    MayPublish,
+}
+
+/// What all cores have posted to one of them, and it has not processed yet.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Backlog {
     work: AtomicUsize,
     bytes: AtomicUsize,
-}
-
-impl Backlog {
-    /// True while publishers wait for this core.
-    pub fn is_full(&self) -> bool {
-        self.work.load(Ordering::SeqCst) > WORK_MAX
-    }
+    invalidation_bytes: AtomicUsize,
 }
 
 /// Counts in a backlog until it is dropped.
@@ -50,12 +94,25 @@ struct Charge {
     backlog: Arc<Backlog>,
     work: usize,
     bytes: usize,
+    invalidation_bytes: usize,
+}
+
+impl Charge {
+    fn new(backlog: &Arc<Backlog>, delivery: &Delivery) -> Self {
+        let (work, bytes) = (delivery.work, delivery.messages.len());
+        let invalidation_bytes = delivery.invalidation_bytes();
+        backlog.work.fetch_add(work, Ordering::SeqCst);
+        backlog.bytes.fetch_add(bytes, Ordering::Relaxed);
+        backlog.invalidation_bytes.fetch_add(invalidation_bytes, Ordering::Relaxed);
+        Self { backlog: Arc::clone(backlog), work, bytes, invalidation_bytes }
+    }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.backlog.work.fetch_sub(self.work, Ordering::SeqCst);
         self.backlog.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.backlog.invalidation_bytes.fetch_sub(self.invalidation_bytes, Ordering::Relaxed);
+        self.backlog.work.fetch_sub(self.work, Ordering::SeqCst);
     }
 }
 
@@ -87,8 +144,8 @@ pub struct Delivery {
     pub changes: Vec<u8>,
     /// For single clients.
     pub redirects: Vec<Redirect>,
-    /// Messages for the core's subscribers were dropped.
-    pub has_lost_messages: bool,
+    /// The channels of which a message for this core was dropped.
+    pub lost: BTreeSet<Topic>,
     /// Any key may have changed.
     pub is_flushed: bool,
     work: usize,
@@ -97,12 +154,15 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    const fn bytes(&self) -> usize {
-        self.messages.len() + self.changes.len() + self.redirect_bytes
+    const fn invalidation_bytes(&self) -> usize {
+        self.changes.len() + self.redirect_bytes
     }
 
-    const fn is_empty(&self) -> bool {
-        self.bytes() == 0 && !self.has_lost_messages && !self.is_flushed
+    fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+            && self.invalidation_bytes() == 0
+            && self.lost.is_empty()
+            && !self.is_flushed
     }
 }
 
@@ -110,15 +170,42 @@ impl Delivery {
 struct Outbox {
     backlog: Arc<Backlog>,
     next: Delivery,
+    reserve: Reserve,
 }
 
 impl Outbox {
-    fn has_room(&self) -> bool {
-        self.backlog.bytes.load(Ordering::Relaxed) + self.next.bytes() <= BYTES_MAX
+    fn takes_invalidations(&self) -> bool {
+        let posted = self.backlog.invalidation_bytes.load(Ordering::Relaxed);
+        posted + self.next.invalidation_bytes() <= INVALIDATION_BYTES_MAX
     }
 
-    fn is_full(&self) -> bool {
-        self.backlog.work.load(Ordering::SeqCst) + self.next.work > WORK_MAX
+    fn bytes(&self) -> usize {
+        self.backlog.bytes.load(Ordering::Relaxed) + self.next.messages.len()
+    }
+
+    fn work(&self) -> usize {
+        self.backlog.work.load(Ordering::SeqCst) + self.next.work
+    }
+
+    /// Adds a message for `count` subscriptions, or records its loss. Returns the work that it causes.
+    fn push(
+        &mut self,
+        (kind, channel): (TopicKind, &[u8]),
+        payload: &[u8],
+        count: usize,
+        limits: Limits,
+    ) -> usize {
+        let copied = if payload.len() > COPY_BYTES_MAX { REFERENCE_BYTES } else { payload.len() };
+        let work = payload.len() + count * (DELIVERY_WORK + channel.len() + copied);
+        if self.bytes() <= limits.bytes {
+            self.reserve.reset();
+        } else if !self.reserve.admit((kind, channel), payload.len(), limits.reserve_bytes) {
+            self.next.lost.insert(Topic { kind, name: channel.to_vec() });
+            return work;
+        }
+        Entry::Message { kind, channel, payload }.push(&mut self.next.messages);
+        self.next.work += work;
+        work
     }
 }
 
@@ -126,6 +213,8 @@ impl Outbox {
 /// which [`Router::has_work`], before replies leave; and at least every tenth of a second.
 #[derive(Debug)]
 pub struct Router {
+    /// The same on all cores of a node.
+    pub limits: Limits,
     core: usize,
     changed: Rc<ChangedKeys>,
     effort: Effort,
@@ -134,8 +223,10 @@ pub struct Router {
     kept: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
     outboxes: Vec<Outbox>,
     has_mail: bool,
-    /// The core for which publishers wait.
+    /// The congested core for which publishers wait, and the number of this congestion.
     awaited: Option<usize>,
+    congestion: u64,
+    link_reserves: BTreeMap<NodeId, Reserve>,
     messages: BTreeMap<NodeId, Vec<u8>>,
     changes: Vec<(NodeId, PeerMessage)>,
     /// The last batch of changes for each node that wants them, and when the next is due.
@@ -159,8 +250,10 @@ impl Router {
         let outbox = |backlog: &Arc<Backlog>| Outbox {
             backlog: Arc::clone(backlog),
             next: Delivery::default(),
+            reserve: Reserve::default(),
         };
         Self {
+            limits: Limits::default(),
             core,
             changed,
             effort,
@@ -169,6 +262,8 @@ impl Router {
             outboxes: backlogs.iter().map(outbox).collect(),
             has_mail: false,
             awaited: None,
+            congestion: 1,
+            link_reserves: BTreeMap::new(),
             messages: BTreeMap::new(),
             changes: Vec::new(),
             streams: BTreeMap::new(),
@@ -208,8 +303,14 @@ impl Router {
     }
 
     /// Sends a message to all who want it. Returns the number of its subscribers on this node.
-    pub fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> usize {
-        let audience = self.send_here(kind, channel, payload);
+    pub fn publish(
+        &mut self,
+        publisher: &mut Publisher,
+        kind: TopicKind,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> usize {
+        let audience = self.send_here(publisher, kind, channel, payload);
         for node in &audience.nodes {
             Entry::Message { kind, channel, payload }.push(self.messages.entry(*node).or_default());
             self.effort.add(payload.len());
@@ -218,10 +319,10 @@ impl Router {
     }
 
     /// Sends the messages of a transaction.
-    pub fn publish_all(&mut self, entries: &[u8]) {
+    pub fn publish_all(&mut self, publisher: &mut Publisher, entries: &[u8]) {
         for entry in Entry::all(entries) {
             if let Entry::Message { kind, channel, payload } = entry {
-                self.publish(kind, channel, payload);
+                self.publish(publisher, kind, channel, payload);
             }
         }
     }
@@ -230,22 +331,29 @@ impl Router {
     pub fn on_peer_messages(&mut self, entries: &[u8]) {
         for entry in Entry::all(entries) {
             if let Entry::Message { kind, channel, payload } = entry {
-                self.send_here(kind, channel, payload);
+                self.send_here(&mut Publisher::default(), kind, channel, payload);
             }
         }
     }
 
-    fn send_here(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> Rc<Audience> {
+    fn send_here(
+        &mut self,
+        publisher: &mut Publisher,
+        kind: TopicKind,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> Rc<Audience> {
         let audience = self.audience(kind, channel);
+        if publisher.congestion != self.congestion {
+            *publisher = Publisher { congestion: self.congestion, work: 0 };
+        }
         for &(core, count) in &audience.cores {
             let outbox = &mut self.outboxes[core];
-            if outbox.has_room() {
-                Entry::Message { kind, channel, payload }.push(&mut outbox.next.messages);
-                outbox.next.work += count * (DELIVERY_WORK + channel.len() + payload.len());
-            } else {
-                outbox.next.has_lost_messages = true;
+            let work = outbox.push((kind, channel), payload, count, self.limits);
+            if outbox.work() > self.limits.work {
+                self.awaited.get_or_insert(core);
+                publisher.work += work;
             }
-            self.awaited = self.awaited.or_else(|| outbox.is_full().then_some(core));
             self.has_mail = true;
         }
         audience.listeners.iter().for_each(|listener| listener.on_message(channel, payload));
@@ -257,7 +365,7 @@ impl Router {
     pub fn invalidate(&mut self, entries: Option<&[u8]>) {
         for (core, _) in &self.audience(TopicKind::Changes, b"").cores {
             let outbox = &mut self.outboxes[*core];
-            match entries.filter(|_| outbox.has_room()) {
+            match entries.filter(|_| outbox.takes_invalidations()) {
                 Some(entries) => outbox.next.changes.extend_from_slice(entries),
                 None => outbox.next.is_flushed = true,
             }
@@ -269,7 +377,7 @@ impl Router {
     pub fn redirect(&mut self, core: usize, mut redirect: Redirect) {
         let outbox = &mut self.outboxes[core];
         if let Redirect::Keys { keys, .. } = &mut redirect {
-            keys.take_if(|_| !outbox.has_room());
+            keys.take_if(|_| !outbox.takes_invalidations());
             outbox.next.redirect_bytes +=
                 keys.iter().flatten().map(|key| key.len() + DELIVERY_WORK).sum::<usize>();
         }
@@ -278,15 +386,34 @@ impl Router {
         self.has_mail = true;
     }
 
-    /// True while publishers have to wait.
+    /// True while a core to which this one has sent messages is congested.
     #[inline]
-    pub const fn is_full(&self) -> bool {
+    pub const fn is_congested(&self) -> bool {
         self.awaited.is_some()
     }
 
-    /// Returns true when publishers have waited, and may go on now.
+    /// True when this core itself is congested. If so, the driver wakes the other cores after the fan-out has run.
+    pub fn is_backlogged(&self) -> bool {
+        self.outboxes[self.core].backlog.work.load(Ordering::SeqCst) > self.limits.work
+    }
+
+    /// Whether a connection must wait for [`Router::poll_room`] before a command that can publish. See the
+    /// [module](self) for the rules.
+    pub fn must_wait(&self, publisher: Publisher, intent: Intent) -> bool {
+        let is_heavy =
+            publisher.congestion == self.congestion && publisher.work > self.limits.publisher_work;
+        let is_publisher = intent == Intent::Publishes || publisher.congestion > 0;
+        let is_saturated =
+            || self.outboxes.iter().any(|outbox| outbox.bytes() > self.limits.bytes / 2);
+        self.is_congested() && (is_heavy || (is_publisher && is_saturated()))
+    }
+
+    /// Returns true when a congestion has ended, so that waiting publishers may continue.
     pub fn poll_room(&mut self) -> bool {
-        self.awaited.take_if(|core| !self.outboxes[*core].is_full()).is_some()
+        let has_ended =
+            self.awaited.take_if(|core| self.outboxes[*core].work() <= self.limits.work).is_some();
+        self.congestion += u64::from(has_ended);
+        has_ended
     }
 
     /// True when there is something to send, or room for publishers that wait.
@@ -295,7 +422,7 @@ impl Router {
         self.has_mail
             || !self.messages.is_empty()
             || self.changed.has_any(now)
-            || self.awaited.is_some_and(|core| !self.outboxes[core].is_full())
+            || self.awaited.is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
     }
 
     /// Takes the keys that have changed or expired on this core.
@@ -345,15 +472,34 @@ impl Router {
             self.outboxes.iter_mut().enumerate().filter(|(_, it)| !it.next.is_empty())
         {
             let mut delivery = std::mem::take(&mut outbox.next);
-            let (backlog, work, bytes) =
-                (Arc::clone(&outbox.backlog), delivery.work, delivery.bytes());
-            backlog.work.fetch_add(work, Ordering::SeqCst);
-            backlog.bytes.fetch_add(bytes, Ordering::Relaxed);
-            delivery.charge = Some(Charge { backlog, work, bytes });
+            delivery.charge = Some(Charge::new(&outbox.backlog, &delivery));
             if let Some(refused) = post(core, delivery) {
                 (outbox.next, self.has_mail) = (Delivery { charge: None, ..refused }, true);
             }
         }
+    }
+
+    /// Prepares a batch of messages for the link to `node`. If that is congested, it keeps only the messages that fit the
+    /// reserve for quiet channels. Returns whether it kept all.
+    pub fn admit_to_link(
+        &mut self,
+        node: NodeId,
+        is_congested: bool,
+        entries: &mut Vec<u8>,
+    ) -> bool {
+        if !is_congested {
+            self.link_reserves.remove(&node);
+            return true;
+        }
+        let (reserve, all) = (self.link_reserves.entry(node).or_default(), std::mem::take(entries));
+        for entry in Entry::all(&all) {
+            if let Entry::Message { kind, channel, payload } = entry
+                && reserve.admit((kind, channel), payload.len(), self.limits.reserve_bytes)
+            {
+                entry.push(entries);
+            }
+        }
+        entries.len() == all.len()
     }
 
     /// The next message for a peer. One that cannot be sent is dropped.

@@ -11,7 +11,7 @@ use gridkv_cluster::{Instant, NodeId, Now, WallTime};
 use super::announcer::Announcer;
 use super::changed::ChangedKeys;
 use super::directory::{Directory, Subscriber};
-use super::router::{BYTES_MAX, Delivery, Router, WORK_MAX};
+use super::router::{Delivery, Intent, Limits, Publisher, Router};
 use super::streams::{SILENCE_MAX, Streams};
 use super::tracking::{Mode, Options, Trackers};
 use super::{Entry, PeerMessage, Topic, TopicKind};
@@ -184,16 +184,46 @@ fn posted(router: &mut Router) -> Vec<Delivery> {
 }
 
 #[test]
-fn backlog_holds_up_publishers_and_then_drops() {
-    let (mut router, payload) = (router(&channel(0)), vec![0; WORK_MAX]);
-    assert_eq!((router.publish(TopicKind::Shard, &[0], &payload), router.is_full()), (0, false));
-    assert_eq!((router.publish(TopicKind::Channel, &[0], &payload), router.is_full()), (1, true));
+fn congestion_delays_and_drops_only_heavy_traffic() {
+    let mut router = router(&channel(0));
+    router.directory().add(&channel(1), Subscriber::Client(1));
+    router
+        .directory()
+        .add(&Topic { kind: TopicKind::Changes, name: Vec::new() }, Subscriber::Client(1));
+    router.limits =
+        Limits { work: 10_000, publisher_work: 1_000, bytes: 100_000, reserve_bytes: 8_000 };
+    let (mut heavy, mut light, payload) = (Publisher::default(), Publisher::default(), [0; 10_000]);
+    assert_eq!(router.publish(&mut heavy, TopicKind::Shard, &[0], &payload), 0);
+    assert!(!router.is_congested());
+    assert_eq!(router.publish(&mut heavy, TopicKind::Channel, &[0], &payload), 1);
+    router.publish(&mut light, TopicKind::Channel, &[1], b"m");
+    assert!(
+        router.must_wait(heavy, Intent::MayPublish) && !router.must_wait(light, Intent::Publishes)
+    );
     let first = posted(&mut router);
-    assert!(!router.poll_room() && !first[0].has_lost_messages);
-    (0..BYTES_MAX / WORK_MAX).for_each(|_| _ = router.publish(TopicKind::Channel, &[0], &payload));
-    assert!(posted(&mut router)[0].has_lost_messages);
-    drop(first);
+    assert!(!router.poll_room() && first[0].lost.is_empty());
+    (0..12).for_each(|_| _ = router.publish(&mut heavy, TopicKind::Channel, &[0], &payload));
+    assert!(router.must_wait(light, Intent::Publishes));
+    assert!(!router.must_wait(Publisher::default(), Intent::MayPublish));
+    router.publish(&mut light, TopicKind::Channel, &[1], b"m");
+    router.invalidate(Some(b"entries"));
+    let second = posted(&mut router);
+    assert_eq!((&second[0].lost, second[0].is_flushed), (&BTreeSet::from([channel(0)]), false));
+    drop((first, second));
     assert!(router.has_work(WallTime::EPOCH) && router.poll_room());
+    assert!(!router.must_wait(heavy, Intent::Publishes));
+}
+
+#[test]
+fn congested_link_keeps_quiet_channels() {
+    let (mut router, mut entries, long) = (router(&channel(0)), Vec::new(), vec![0; 2 << 20]);
+    let quiet = Entry::Message { kind: TopicKind::Channel, channel: b"quiet", payload: b"m" };
+    Entry::Message { kind: TopicKind::Channel, channel: b"busy", payload: &long }
+        .push(&mut entries);
+    quiet.push(&mut entries);
+    assert!(router.admit_to_link(NodeId(2), false, &mut entries));
+    assert!(!router.admit_to_link(NodeId(2), true, &mut entries));
+    assert!(Entry::all(&entries).eq([quiet]));
 }
 
 #[test]

@@ -13,6 +13,8 @@
 //! reply that was made in pieces leaves piece by piece. While a client does not read, later replies go
 //! to further slots, so that a long output is never moved as a whole.
 //!
+//! A message for several subscribers is queued as a reference to a [`shared`] frame.
+//!
 //! # Held replies
 //!
 //! A reply that must not leave before a log is durable is written like any other, and marked. The
@@ -21,10 +23,12 @@
 //! share a mark, so that a long pipeline of writes has few.
 
 mod marks;
+pub mod shared;
 
 use std::collections::VecDeque;
 
 use self::marks::HoldMarks;
+use self::shared::SharedFrame;
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::reply_to::Part;
@@ -60,6 +64,8 @@ enum QueuedReply<B, H> {
     /// The same, of a reply that goes on.
     Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
     Waiting(Gathering<B>),
+    /// A frame, and how many of its bytes were copied to the output.
+    Shared(SharedFrame, usize),
 }
 
 impl<B, H> QueuedReply<B, H> {
@@ -69,6 +75,7 @@ impl<B, H> QueuedReply<B, H> {
             Self::Ready(bytes, _) => bytes.len(),
             Self::Pieces(_, len) | Self::Streamed(_, len, _) => *len,
             Self::Waiting(_) => 0,
+            Self::Shared(frame, offset) => frame.bytes().len() - offset,
         }
     }
 }
@@ -101,6 +108,9 @@ pub struct Replies<B, H> {
     waiting_value_count: usize,
     /// Bytes that are ready in all slots but the last, to which more may be written.
     held_bytes: usize,
+    /// The number of slots with shared frames, and their remaining bytes.
+    shared_count: usize,
+    shared_bytes: usize,
 }
 
 impl<B, H> Default for Replies<B, H> {
@@ -113,6 +123,8 @@ impl<B, H> Default for Replies<B, H> {
             waiting_count: 0,
             waiting_value_count: 0,
             held_bytes: 0,
+            shared_count: 0,
+            shared_bytes: 0,
         }
     }
 }
@@ -295,7 +307,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             };
             let is_last = self.slots.len() == 1;
             let (bytes, marks) = match self.slots.front_mut() {
-                None | Some(QueuedReply::Waiting(_)) => return,
+                None | Some(QueuedReply::Waiting(_) | QueuedReply::Shared(..)) => return,
                 Some(QueuedReply::Ready(bytes, _)) if is_left(bytes) => return,
                 Some(QueuedReply::Ready(bytes, marks)) => {
                     let ready = (std::mem::take(bytes), std::mem::take(marks));
@@ -349,7 +361,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
     /// Whether there are bytes to send, at once or once they are not held any more.
     pub fn has_output(&self) -> bool {
-        !self.output.is_empty()
+        !self.output.is_empty() || matches!(self.slots.front(), Some(QueuedReply::Shared(..)))
     }
 
     /// Whether no reply is outstanding or unsent.
@@ -408,9 +420,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.marks.first()
     }
 
-    /// Memory held, in bytes.
+    /// Memory held, in bytes, without shared frames.
     pub fn memory_bytes(&self) -> usize {
-        self.output.capacity() + self.len() - self.output.len()
+        self.output.capacity() + self.len() - self.output.len() - self.shared_bytes
             + self.slots.capacity() * size_of::<QueuedReply<B, H>>()
     }
 }

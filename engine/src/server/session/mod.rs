@@ -25,7 +25,9 @@ use gridkv_cluster::Token;
 use gridkv_core::account::Effort;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::command_of;
-use gridkv_core::commands::{Command, Flag, Run};
+use gridkv_core::commands::{Command, Flag};
+use gridkv_core::pubsub::router::Publisher;
+use gridkv_core::replies::shared::Deferred;
 use gridkv_core::replies::{Complete, Replies};
 use gridkv_core::reply_to::Part;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
@@ -109,7 +111,7 @@ pub(super) enum Pause {
     Input,
     /// Replies must leave first, or come from other cores or tasks.
     Replies,
-    /// The links to another core have no room, subscribers are behind, or clients are paused.
+    /// The links to another core have no room, the client publishes too fast, or clients are paused.
     Room,
     /// Too much waits in the core.
     Full,
@@ -136,7 +138,8 @@ pub(crate) struct Session {
     /// Whether it was sent messages in this turn.
     pub(super) is_told: bool,
     /// Messages that wait for the end of a reply.
-    deferred: Vec<u8>,
+    deferred: Deferred,
+    pub(super) publisher: Publisher,
     /// Bytes of the output that is being sent.
     pub(super) sending_bytes: usize,
     /// Bytes of unread replies that the core has counted for it.
@@ -183,7 +186,8 @@ impl Session {
             is_ready: false,
             is_stalled: false,
             is_told: false,
-            deferred: Vec::new(),
+            deferred: Deferred::default(),
+            publisher: Publisher::default(),
             sending_bytes: 0,
             counted_bytes: 0,
             is_stranger: false,
@@ -302,7 +306,7 @@ impl Session {
             return Some(Pause::Replies);
         }
         let limit = state.settings.waiting_limit;
-        let is_crowded = state.unread.leave_no_room(self.unread_bytes(), limit);
+        let is_crowded = state.unread.leave_no_room(self.private_bytes(), limit);
         is_crowded.then_some(Pause::Crowded)
     }
 
@@ -431,6 +435,11 @@ impl Session {
             {
                 return Some((parsed.start, Some(pause)));
             }
+            if state.routing.router.is_congested()
+                && parsed.command.is_some_and(|it| self.is_throttled(state, it))
+            {
+                return Some((parsed.start, Some(Pause::Room)));
+            }
             self.awaits_all = !joins_reads && self.must_await_all(state, parsed);
             if self.awaits_all {
                 return Some((parsed.start, None));
@@ -515,7 +524,7 @@ impl Session {
             return;
         }
         if !self.deferred.is_empty() {
-            self.replies.buffer().extend(std::mem::take(&mut self.deferred));
+            self.deferred.release(&mut self.replies);
         }
         if let Some(tracking) = &mut self.client.tracking {
             tracking.is_exception &=
@@ -630,11 +639,16 @@ impl Session {
         self.replies.len() + self.deferred.len()
     }
 
+    /// [`Session::unread_bytes`] without the frames that it shares with other subscribers.
+    pub(super) fn private_bytes(&self) -> usize {
+        self.replies.private_bytes() + self.deferred.private_bytes() + self.sending_bytes
+    }
+
     /// Memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let steps_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes.len());
         let own_bytes =
-            size_of::<Self>() + self.input.capacity() + self.deferred.capacity() + steps_bytes;
+            size_of::<Self>() + self.input.capacity() + self.deferred.private_bytes() + steps_bytes;
         own_bytes + self.replies.memory_bytes() + self.sending_bytes
     }
 }
@@ -646,9 +660,6 @@ fn blocks(state: &CoreState, command: &Command, token: Token) -> Option<Pause> {
     if let Some(paused) = state.paused
         && paused.holds_up(command)
     {
-        return Some(Pause::Room);
-    }
-    if state.routing.router.is_full() && matches!(command.run, Run::Publish(_)) {
         return Some(Pause::Room);
     }
     if command.keys.first == 0 {

@@ -78,7 +78,7 @@ impl Session {
             return assert_eq!(self.wait_alone(state, words), reply_slot);
         };
         if result == Part::Reply {
-            let reply_len = state.publish_attached(&out[before..]).len();
+            let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
             out.truncate(before + reply_len);
             state.counters.errors.count_reply(&out[before..]);
         }

@@ -1,15 +1,19 @@
 //! The subscriptions, messages and near cache of a client: see [`feed`](crate::server::feed).
 
+use std::time::Instant;
+
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::{Command, Flag, Run, check_channel};
 use gridkv_core::pubsub::TopicKind;
+use gridkv_core::pubsub::router::Intent;
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::replies::Gather;
+use gridkv_core::replies::shared::{Deferred, SharedBacklog, SharedFrame};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
-use super::Session;
+use super::{Phase, Session};
 use crate::runtime::CoreState;
 use crate::server::feed::Feed;
 
@@ -65,7 +69,7 @@ impl Session {
         words: &[&[u8]],
     ) {
         let names = match words {
-            [_] => state.feed.names(self.client.id, kind),
+            [_] => state.feed.fanout.subscriptions.names(self.client.id, kind),
             _ => words[1..].iter().map(|name| name.to_vec()).collect(),
         };
         let mut replies = Vec::new();
@@ -88,7 +92,7 @@ impl Session {
         name: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) {
-        self.client.subscriptions = state.feed.counts(self.client.id);
+        self.client.subscriptions = state.feed.fanout.subscriptions.counts(self.client.id);
         let [channels, patterns, shard_channels] = self.client.subscriptions;
         let mut reply = Reply::new(out, self.client.protocol);
         reply.push(3);
@@ -109,7 +113,7 @@ impl Session {
         if let Err(failure) = check_channel(words[1]) {
             return self.refuse(state, &failure);
         }
-        let count = state.routing.router.publish(kind, words[1], words[2]);
+        let count = state.routing.router.publish(&mut self.publisher, kind, words[1], words[2]);
         if !self.is_mute() {
             Reply::new(self.replies.buffer(), self.client.protocol).integer(len_integer(count));
         }
@@ -118,11 +122,43 @@ impl Session {
     /// The buffer for one message that no request has asked for. It must not come between the parts of a reply.
     #[inline]
     pub(in crate::server) fn pushes(&mut self) -> &mut Vec<u8> {
-        if self.piecewise.is_some() || self.steps.is_some() {
-            return &mut self.deferred;
+        if self.is_within_reply() {
+            return self.deferred.buffer();
         }
         self.replies.begin();
         self.replies.buffer()
+    }
+
+    /// Like [`Session::pushes`], for a frame that is queued by reference.
+    pub(in crate::server) fn share(&mut self, frame: &SharedFrame) {
+        if self.is_within_reply() { self.deferred.share(frame) } else { self.replies.share(frame) }
+    }
+
+    const fn is_within_reply(&self) -> bool {
+        self.piecewise.is_some() || self.steps.is_some()
+    }
+
+    pub(in crate::server) fn shared_backlog(&self) -> Option<SharedBacklog> {
+        self.deferred.shared_backlog(&self.replies)
+    }
+
+    /// Stops serving and releases the queued messages. The caller closes the connection before any more output is sent.
+    pub(in crate::server) fn abort(&mut self, now: Instant) {
+        self.phase = Phase::Lingering(now);
+        self.deferred = Deferred::default();
+        self.replies.discard_shared();
+    }
+
+    /// Whether a command must wait because this client, or all of them, publish faster than a core can deliver.
+    #[cold]
+    pub(super) fn is_throttled(&self, state: &CoreState, command: &Command) -> bool {
+        let intent = match command.run {
+            Run::Publish(_) => Intent::Publishes,
+            Run::Exec | Run::Digest | Run::Once => Intent::MayPublish,
+            _ if command.is_script() => Intent::MayPublish,
+            _ => return false,
+        };
+        state.routing.router.must_wait(self.publisher, intent)
     }
 
     /// Admits a request of a client with a near cache, after noting the keys that it may cache.

@@ -206,7 +206,7 @@ impl Session {
         let done = state.core.attempt_atomic(request, out);
         state.core.shards.changed().set_writer(0);
         if let Some(Done { hold, .. }) = done {
-            let reply_len = state.publish_attached(&out[before..]).len();
+            let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
             out.truncate(before + reply_len);
             state.counters.errors.count_reply(&out[before..]);
             return self.end_local(state, before, Part::Reply, hold);
@@ -237,7 +237,7 @@ impl Session {
         let Some(Done { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.wait_alone(state, &[]), reply_slot);
         };
-        let result = state.publish_attached(&result);
+        let result = state.publish_attached(&mut self.publisher, &result);
         state.counters.errors.count_reply(result);
         let before = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(result);

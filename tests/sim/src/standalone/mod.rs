@@ -9,9 +9,11 @@
 //! | `node` | cores, mail, disks and time |
 //! | `connection` | how requests reach a core |
 //! | `workload`, `history` | what clients ask for, and what they are told |
+//! | `fanout` | a separate scenario: publishers, and subscribers that read at different speeds |
 //! | `properties` | what must hold, one file for each |
 
 mod connection;
+mod fanout;
 mod history;
 mod node;
 mod properties;
@@ -36,7 +38,7 @@ type SharedNode = Rc<RefCell<Node>>;
 /// [`Failure`].
 pub fn run(seed: u64) -> Result<Done, Failure> {
     let options = NodeOptions::of(seed);
-    catch_unwind(AssertUnwindSafe(|| live(options))).map_err(|panic| {
+    catch_unwind(AssertUnwindSafe(|| live(seed, options))).map_err(|panic| {
         let reason = text_of(&*panic);
         let again = format!("cargo run --release -p gridkv-sim -- --standalone --seed {seed:#x}");
         say(&format!("seed {seed:#018x} failed: {reason}\n{options:?}\n    {again}"));
@@ -44,7 +46,7 @@ pub fn run(seed: u64) -> Result<Done, Failure> {
     })
 }
 
-fn live(options: NodeOptions) -> Done {
+fn live(seed: u64, options: NodeOptions) -> Done {
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
     // Records on disk are not in memory after this.
@@ -58,6 +60,7 @@ fn live(options: NodeOptions) -> Done {
     }
     let node = &mut *node.borrow_mut();
     properties::check(&node.history, &mut node.report);
+    fanout::run(seed, &mut node.report);
     Done { hash: node.history.hash(), report: std::mem::take(&mut node.report) }
 }
 
@@ -93,6 +96,10 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
         "evictions",
         "shared reads",
         "walks over ranges",
+        "pub/sub: throttled publishers",
+        "pub/sub: subscribers complete",
+        "pub/sub: subscribers Backlog",
+        "pub/sub: subscribers MissedMessages",
     ];
     let errors = ["errors: DISKFULL", "errors: MISCONF", "errors: UNKNOWN"];
     let checks = [

@@ -6,12 +6,14 @@ mod reads_see_what_was_acknowledged;
 mod renamed_key_has_one_name;
 mod replies_leave_in_order;
 mod snapshot_ends_at_its_cut;
+mod subscribers_are_isolated;
 mod transactions_are_isolated_and_whole;
 mod walk_shows_each_lasting_key;
 mod work_is_bounded;
 
 pub(super) use self::each_request_ends::each_request_ends;
 pub(super) use self::lock_without_holder_is_free::lock_without_holder_is_free;
+pub(super) use self::subscribers_are_isolated::{DELAY_ROUNDS_MAX, subscribers_are_isolated};
 pub(super) use self::work_is_bounded::work_is_bounded;
 use super::history::History;
 use crate::report::Report;

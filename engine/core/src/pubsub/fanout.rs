@@ -1,0 +1,495 @@
+//! Fan-out: queues each message that reaches a core on the connections of its subscribers.
+//!
+//! The fan-out never waits for a reader. Each connection has its own queue, which drains at the speed of its socket.
+//! A long message, or one for a subscriber that lags, is encoded once and queued by reference ([`SharedFrame`]), so
+//! neither CPU time nor memory grows with the product of message size and subscriber count.
+//!
+//! # Invariants
+//!
+//! - A subscriber receives its messages in the order in which they reached the core, without gaps.
+//! - A subscriber is disconnected only for a [`Disconnect`] reason of its own.
+//! - Shared frames take at most [`Limits::shared_bytes`], plus the frames of one run.
+//! - One call of [`Fanout::deliver`] does a bounded amount of work, and always makes progress.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use gridkv_cluster::Instant;
+
+use super::directory::Directory;
+use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery};
+use super::subscriptions::{KEYEVENT, KEYSPACE, Recipient, Subscriptions};
+use super::{Entry, Topic, TopicKind};
+use crate::account::Effort;
+use crate::replies::shared::{Frames, REFERENCE_BYTES, SharedBacklog, SharedFrame};
+use crate::resp::{Protocol, Reply};
+
+/// Consecutive messages of one channel form a *run*, which is encoded and matched once. A run has at most this many
+/// bytes and messages, unless it is a single longer message.
+const RUN_BYTES_MAX: usize = COPY_BYTES_MAX;
+const RUN_COUNT_MAX: usize = 128;
+/// A frame this short is always copied, because a reference costs as much.
+const TINY_BYTES_MAX: usize = 2 * REFERENCE_BYTES;
+/// Bounds on the bytes of shared frames that a connection copies for one send.
+const PIECE_BYTES_MIN: usize = 16 << 10;
+const PIECE_BYTES_MAX: usize = 1 << 20;
+
+/// Why a subscriber is disconnected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disconnect {
+    /// Its backlog would exceed [`Limits::backlog_bytes`], or is the most costly one while the core exceeds
+    /// [`Limits::shared_bytes`]. The driver must close the connection and release its shared frames at once.
+    Backlog,
+    /// A message that it subscribes to was dropped before it reached the core.
+    MissedMessages,
+    /// Keyspace events were lost, and it subscribes to some.
+    MissedEvents,
+    /// Matching its patterns takes too much CPU time.
+    SlowPatterns,
+}
+
+impl Disconnect {
+    /// The error to send after the queued messages; `None` if the connection is closed without one.
+    #[must_use]
+    pub const fn error(self) -> Option<&'static str> {
+        match self {
+            Self::Backlog => None,
+            Self::MissedMessages => Some(
+                "ERR messages were missed: a subscribed channel received more than this core can deliver",
+            ),
+            Self::MissedEvents => {
+                Some("ERR changes were missed: more was written than `change_log` keeps")
+            }
+            Self::SlowPatterns => Some(
+                "ERR it takes too long to compare messages with these subscriptions: use fewer or simpler patterns",
+            ),
+        }
+    }
+}
+
+/// Memory limits, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// For the unsent output of one subscriber, counting shared frames in full.
+    pub backlog_bytes: usize,
+    /// For all shared frames of the core.
+    pub shared_bytes: usize,
+}
+
+/// The state of a connection that accepts messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Outlet {
+    /// The protocol of its messages.
+    pub protocol: Protocol,
+    /// Its unsent output in bytes, counting shared frames in full.
+    pub backlog_bytes: usize,
+}
+
+/// The output queues of a core's connections, which the driver owns. No method performs I/O or blocks.
+pub trait Connections<C> {
+    /// `None` once the connection is closing, or was passed to [`Connections::disconnect`].
+    fn outlet(&mut self, connection: C) -> Option<Outlet>;
+    /// Whether the connection's user may read a key.
+    fn may_read(&mut self, connection: C, key: &[u8]) -> bool;
+    /// Appends a copy of `bytes` to the queue of a connection that has an outlet.
+    fn write(&mut self, connection: C, bytes: &[u8]);
+    /// Appends a reference to `frame` to the queue of a connection that has an outlet.
+    fn share(&mut self, connection: C, frame: &SharedFrame);
+    /// Ends a connection.
+    fn disconnect(&mut self, connection: C, reason: Disconnect);
+    /// All connections that reference shared frames, including those that have unsubscribed or are closing.
+    fn shared_backlogs(&mut self) -> Vec<(C, SharedBacklog)>;
+}
+
+/// The work in progress, with the number of the next client to visit.
+#[derive(Debug)]
+enum Task {
+    /// Queues the run with this length, at the current offset of the first batch.
+    Run { len: usize, next: u64 },
+    /// Disconnects the subscribers of a channel that has lost a message.
+    Loss { topic: Topic, next: u64 },
+}
+
+/// The encodings of the current run, each created for the first subscriber that needs it.
+#[derive(Debug, Default)]
+struct Cache {
+    /// A short run for the subscribers of the channel, in RESP2 and RESP3.
+    named: [Option<SharedFrame>; 2],
+    /// A short run for the most recent pattern.
+    patterned: Option<(Vec<u8>, Protocol, SharedFrame)>,
+    /// The payload of a long message, which is the same for all subscribers.
+    payload: Option<SharedFrame>,
+}
+
+#[derive(Debug, Default)]
+struct Encoder {
+    frames: Frames,
+    cache: Cache,
+    scratch: Vec<u8>,
+}
+
+/// The fan-out of one core. `C` identifies a connection to the driver.
+///
+/// The driver passes batches to [`Fanout::on_delivery`], and calls [`Fanout::deliver`] in every event loop iteration in
+/// which [`Fanout::has_work`].
+#[derive(Debug)]
+pub struct Fanout<C> {
+    /// The subscriptions of the core's clients.
+    pub subscriptions: Subscriptions<C>,
+    effort: Effort,
+    batches: VecDeque<Delivery>,
+    /// The start of the first undelivered run in the first batch.
+    offset: usize,
+    /// Channels that have lost a message. They are handled before any further run, so no subscriber sees a gap.
+    lost: BTreeSet<Topic>,
+    task: Option<Task>,
+    encoder: Encoder,
+}
+
+/// Queues messages on connections, within their limits.
+struct Sender<'a, X> {
+    connections: &'a mut X,
+    encoder: &'a mut Encoder,
+    effort: &'a Effort,
+    limits: Limits,
+}
+
+fn messages(run: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
+    Entry::all(run).filter_map(|entry| match entry {
+        Entry::Message { kind, channel, payload } => Some((kind, channel, payload)),
+        _ => None,
+    })
+}
+
+/// The length in bytes of the run at the start of `batch`; 0 at its end.
+fn run_len(batch: &[u8]) -> usize {
+    let topic_of = |entry| match entry {
+        Some(Entry::Message { kind, channel, .. }) => Some((kind, channel)),
+        _ => None,
+    };
+    let mut rest = batch;
+    let first = topic_of(Entry::take(&mut rest));
+    let mut len = batch.len() - rest.len();
+    for _ in 1..RUN_COUNT_MAX {
+        if topic_of(Entry::take(&mut rest)) != first || batch.len() - rest.len() > RUN_BYTES_MAX {
+            break;
+        }
+        len = batch.len() - rest.len();
+    }
+    len
+}
+
+/// Encodes all of a message but its payload.
+fn encode_head<'o>(
+    out: &'o mut Vec<u8>,
+    protocol: Protocol,
+    pattern: Option<&[u8]>,
+    kind: TopicKind,
+    channel: &[u8],
+) -> Reply<'o> {
+    let mut reply = Reply::new(out, protocol);
+    reply.push(3 + usize::from(pattern.is_some()));
+    reply.bulk(match (pattern, kind) {
+        (Some(_), _) => b"pmessage",
+        (None, TopicKind::Shard) => b"smessage",
+        (None, _) => b"message",
+    });
+    pattern.into_iter().chain([channel]).for_each(|word| reply.bulk(word));
+    reply
+}
+
+impl Encoder {
+    /// The frame of a short run.
+    fn short(
+        &mut self,
+        run: &[u8],
+        protocol: Protocol,
+        pattern: Option<&[u8]>,
+        effort: &Effort,
+    ) -> SharedFrame {
+        let mut create = || {
+            let mut out = Vec::with_capacity(run.len() + 64);
+            for (kind, channel, payload) in messages(run) {
+                encode_head(&mut out, protocol, pattern, kind, channel).bulk(payload);
+            }
+            effort.add(out.len());
+            self.frames.create(out)
+        };
+        let Some(pattern) = pattern else {
+            return self.cache.named[usize::from(protocol == Protocol::Resp3)]
+                .get_or_insert_with(create)
+                .clone();
+        };
+        self.cache
+            .patterned
+            .take_if(|(its, its_protocol, _)| (&its[..], *its_protocol) != (pattern, protocol));
+        self.cache.patterned.get_or_insert_with(|| (pattern.to_vec(), protocol, create())).2.clone()
+    }
+
+    /// The frame with the payload of a long message.
+    fn long(&mut self, payload: &[u8], effort: &Effort) -> SharedFrame {
+        let create = || {
+            let mut out = Vec::with_capacity(payload.len() + 32);
+            Reply::new(&mut out, Protocol::Resp2).bulk(payload);
+            effort.add(out.len());
+            self.frames.create(out)
+        };
+        self.cache.payload.get_or_insert_with(create).clone()
+    }
+}
+
+impl<X> Sender<'_, X> {
+    /// Queues a run for one client: each message once for each matching subscription.
+    fn send<C: Copy>(&mut self, run: &[u8], recipient: &Recipient<'_, C>)
+    where
+        X: Connections<C>,
+    {
+        self.effort.add(DELIVERY_WORK + recipient.steps as usize);
+        let connection = recipient.connection;
+        let Some(mut outlet) = self.connections.outlet(connection) else { return };
+        let sent = match recipient.matches.as_deref() {
+            None => Err(Disconnect::SlowPatterns),
+            Some([]) => Ok(()),
+            Some(&[pattern]) if run.len() <= RUN_BYTES_MAX => {
+                let frame = self.encoder.short(run, outlet.protocol, pattern, self.effort);
+                self.queue(connection, &mut outlet, &frame)
+            }
+            Some(matches) => messages(run).try_for_each(|message| {
+                let is_long = message.2.len() > TINY_BYTES_MAX && run.len() > RUN_BYTES_MAX;
+                let payload = is_long.then(|| self.encoder.long(message.2, self.effort));
+                matches.iter().try_for_each(|pattern| {
+                    self.queue_one(connection, &mut outlet, *pattern, message, payload.as_ref())
+                })
+            }),
+        };
+        if let Err(reason) = sent {
+            self.connections.disconnect(connection, reason);
+        }
+    }
+
+    /// Queues one message with a private head. Its payload is `shared`, or else private too.
+    fn queue_one<C: Copy>(
+        &mut self,
+        connection: C,
+        outlet: &mut Outlet,
+        pattern: Option<&[u8]>,
+        (kind, channel, payload): (TopicKind, &[u8], &[u8]),
+        shared: Option<&SharedFrame>,
+    ) -> Result<(), Disconnect>
+    where
+        X: Connections<C>,
+    {
+        let scratch = &mut self.encoder.scratch;
+        scratch.clear();
+        let mut reply = encode_head(scratch, outlet.protocol, pattern, kind, channel);
+        if shared.is_none() {
+            reply.bulk(payload);
+        }
+        outlet.add(scratch.len(), self.limits)?;
+        self.connections.write(connection, scratch);
+        self.effort.add(DELIVERY_WORK + scratch.len());
+        shared.map_or(Ok(()), |frame| self.queue(connection, outlet, frame))
+    }
+
+    /// Queues a frame: a copy if it is short and about to be sent, and otherwise a reference.
+    fn queue<C: Copy>(
+        &mut self,
+        connection: C,
+        outlet: &mut Outlet,
+        frame: &SharedFrame,
+    ) -> Result<(), Disconnect>
+    where
+        X: Connections<C>,
+    {
+        let bytes = frame.bytes();
+        outlet.add(bytes.len(), self.limits)?;
+        if bytes.len() <= TINY_BYTES_MAX || outlet.backlog_bytes <= RUN_BYTES_MAX {
+            self.connections.write(connection, bytes);
+            self.effort.add(bytes.len());
+        } else {
+            self.connections.share(connection, frame);
+            self.effort.add(REFERENCE_BYTES);
+        }
+        Ok(())
+    }
+}
+
+impl Outlet {
+    const fn add(&mut self, bytes: usize, limits: Limits) -> Result<(), Disconnect> {
+        self.backlog_bytes += bytes;
+        if self.backlog_bytes > limits.backlog_bytes { Err(Disconnect::Backlog) } else { Ok(()) }
+    }
+}
+
+impl<C: Copy> Fanout<C> {
+    /// The fan-out of the core with this number. Its work is added to `effort`.
+    #[must_use]
+    pub fn new(core: usize, directory: Arc<Directory>, effort: Effort) -> Self {
+        Self {
+            subscriptions: Subscriptions::new(core, directory),
+            effort,
+            batches: VecDeque::new(),
+            offset: 0,
+            lost: BTreeSet::new(),
+            task: None,
+            encoder: Encoder::default(),
+        }
+    }
+
+    /// Accepts the messages and losses of a batch. The driver handles its other parts.
+    pub fn on_delivery(&mut self, mut delivery: Delivery) {
+        self.lost.extend(std::mem::take(&mut delivery.lost));
+        if !delivery.messages.is_empty() {
+            self.batches.push_back(delivery);
+        }
+    }
+
+    /// True when [`Fanout::deliver`] has work to do.
+    #[inline]
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        !self.batches.is_empty() || !self.lost.is_empty() || self.task.is_some()
+    }
+
+    /// Bytes of the shared frames that connections still reference.
+    #[must_use]
+    pub fn shared_bytes(&self) -> usize {
+        self.encoder.frames.live_bytes()
+    }
+
+    /// The argument for [`Replies::fill_output`](crate::replies::Replies::fill_output), in bytes. It shrinks with the
+    /// number of subscribers, which bounds the private copies of all of them and the work of one iteration.
+    #[must_use]
+    pub fn piece_bytes(&self) -> usize {
+        (2 * Effort::TURN / self.subscriptions.subscriber_count().max(1))
+            .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+    }
+
+    /// Queues pending messages until none is left or the effort is spent.
+    pub fn deliver(&mut self, now: Instant, limits: Limits, connections: &mut impl Connections<C>) {
+        self.subscriptions.renew_budgets(now);
+        while let Some(task) = self.task.take().or_else(|| self.next_task()) {
+            self.task = match task {
+                Task::Run { len, next } => self.send_run(len, next, limits, connections),
+                Task::Loss { topic, next } => self.report_loss(topic, next, connections),
+            };
+            self.enforce_limit(limits, connections);
+            if self.effort.is_spent() {
+                break;
+            }
+        }
+    }
+
+    fn next_task(&mut self) -> Option<Task> {
+        if let Some(topic) = self.lost.pop_first() {
+            return Some(Task::Loss { topic, next: 0 });
+        }
+        Some(Task::Run { len: run_len(&self.batches.front()?.messages[self.offset..]), next: 0 })
+    }
+
+    /// Returns the rest of the task, if the effort was spent before its end.
+    fn send_run(
+        &mut self,
+        len: usize,
+        next: u64,
+        limits: Limits,
+        connections: &mut impl Connections<C>,
+    ) -> Option<Task> {
+        let Self { subscriptions, effort, batches, encoder, offset, .. } = self;
+        let batch = &batches[0].messages;
+        let run = &batch[*offset..*offset + len];
+        let (kind, channel, _) = messages(run).next().expect("a router posts only valid messages");
+        let mut sender = Sender { connections, encoder, effort, limits };
+        effort.add(DELIVERY_WORK);
+        let send = |recipient: Recipient<'_, C>| {
+            sender.send(run, &recipient);
+            !effort.is_spent()
+        };
+        if let Some(next) = subscriptions.visit((kind, channel), next, send) {
+            return Some(Task::Run { len, next });
+        }
+        encoder.cache = Cache::default();
+        *offset += len;
+        if *offset == batch.len() {
+            batches.pop_front();
+            *offset = 0;
+        }
+        None
+    }
+
+    /// Returns the rest of the task, if the effort was spent before its end.
+    fn report_loss(
+        &mut self,
+        topic: Topic,
+        next: u64,
+        connections: &mut impl Connections<C>,
+    ) -> Option<Task> {
+        let next = self.subscriptions.visit((topic.kind, &topic.name), next, |recipient| {
+            let reason = match recipient.matches.as_deref() {
+                None => Some(Disconnect::SlowPatterns),
+                Some(matches) => (!matches.is_empty()).then_some(Disconnect::MissedMessages),
+            };
+            if let Some(reason) =
+                reason.filter(|_| connections.outlet(recipient.connection).is_some())
+            {
+                connections.disconnect(recipient.connection, reason);
+            }
+            self.effort.add(DELIVERY_WORK + recipient.steps as usize);
+            !self.effort.is_spent()
+        });
+        self.effort.add(DELIVERY_WORK);
+        Some(Task::Loss { next: next?, topic })
+    }
+
+    /// Disconnects the subscribers with the most costly backlogs until the shared frames are within their limit.
+    fn enforce_limit(&self, limits: Limits, connections: &mut impl Connections<C>) {
+        let frames = &self.encoder.frames;
+        if frames.live_bytes() <= limits.shared_bytes {
+            return;
+        }
+        let mut backlogs = connections.shared_backlogs();
+        backlogs.sort_by_key(|(_, backlog)| frames.cost(*backlog));
+        while frames.live_bytes() > limits.shared_bytes
+            && let Some((connection, _)) = backlogs.pop()
+        {
+            connections.disconnect(connection, Disconnect::Backlog);
+        }
+    }
+
+    /// Queues the keyspace event `name` (such as `set`) of `key` for the subscribers that may read the key. It takes time
+    /// linear in the number of event subscribers.
+    pub fn on_event(
+        &mut self,
+        now: Instant,
+        (key, name): (&[u8], &[u8]),
+        limits: Limits,
+        connections: &mut impl Connections<C>,
+    ) {
+        self.subscriptions.renew_budgets(now);
+        let of_current_run = std::mem::take(&mut self.encoder.cache);
+        let (of_key, of_event) = ([KEYSPACE, key].concat(), [KEYEVENT, name].concat());
+        for (channel, payload) in [(&of_key, name), (&of_event, key)] {
+            let mut run = Vec::new();
+            Entry::Message { kind: TopicKind::Channel, channel, payload }.push(&mut run);
+            let (encoder, effort) = (&mut self.encoder, &self.effort);
+            encoder.cache = Cache::default();
+            self.subscriptions.visit_for_event(
+                channel,
+                &mut Sender { connections, encoder, effort, limits },
+                |sender, connection| sender.connections.may_read(connection, key),
+                |sender, recipient| sender.send(&run, &recipient),
+            );
+        }
+        self.encoder.cache = of_current_run;
+        self.enforce_limit(limits, connections);
+    }
+
+    /// Disconnects the subscribers of keyspace events, after events were lost.
+    pub fn on_events_lost(&self, connections: &mut impl Connections<C>) {
+        for connection in self.subscriptions.event_connections() {
+            if connections.outlet(connection).is_some() {
+                connections.disconnect(connection, Disconnect::MissedEvents);
+            }
+        }
+    }
+}

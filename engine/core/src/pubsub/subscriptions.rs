@@ -1,0 +1,442 @@
+//! The subscriptions of one core's clients, and the cost of matching their patterns.
+//!
+//! Every message is compared with every pattern. So that no client can slow the core down that way, comparisons are
+//! counted per client and per user, and a subscriber that exceeds its budget is disconnected.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::Instant;
+use smallvec::SmallVec;
+
+use super::directory::{self, Directory};
+use super::{Topic, TopicKind};
+use crate::account::{ENTRY_BYTES, Owner, Share};
+use crate::commands::check_channel;
+use crate::commands::failure::Failure;
+use crate::glob;
+
+/// The prefix of the channels that report the events of one key.
+pub(super) const KEYSPACE: &[u8] = b"__keyspace@0__:";
+/// The prefix of the channels that report the keys of one event.
+pub(super) const KEYEVENT: &[u8] = b"__keyevent@0__:";
+
+/// Most patterns of one client, and of one user with restricted rights on a core.
+const PATTERN_COUNT_MAX: usize = 1_024;
+const USER_PATTERN_COUNT_MAX: usize = 16 * PATTERN_COUNT_MAX;
+/// Most channels of one client: they are all unsubscribed in one step.
+const CHANNEL_COUNT_MAX: usize = 100_000;
+/// A name is stored for its client, its core and the node.
+const NAME_COPY_COUNT: usize = 3;
+
+/// The interval to which the budgets below apply. A step takes about a nanosecond.
+const WORK_INTERVAL: Duration = Duration::from_secs(1);
+/// Comparison steps for one client, and for one user with restricted rights.
+const WORK_MAX: u64 = 100_000_000;
+const USER_WORK_MAX: u64 = 2 * WORK_MAX;
+/// Comparison steps for one message and one client.
+const MESSAGE_WORK_MAX: u64 = 200_000;
+/// The publisher chooses the channel name, so this many passes over it are not charged to a subscriber.
+const FREE_PASS_COUNT: u64 = 32;
+
+/// The client that subscribes. `C` identifies a connection to the driver.
+#[derive(Debug)]
+pub struct Applicant<'a, C> {
+    /// Its number, unique in the node.
+    pub client: u64,
+    /// Its connection.
+    pub connection: C,
+    /// The name of its user, if that has restricted rights.
+    pub user: Option<&'a str>,
+    /// The accounts to which the memory of its subscriptions is charged.
+    pub owner: Owner,
+}
+
+/// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to date.
+#[derive(Debug)]
+pub struct Subscriptions<C> {
+    core: usize,
+    directory: Arc<Directory>,
+    subscribers: BTreeMap<u64, Subscriber<C>>,
+    /// The subscribers of each channel, and of each shard channel.
+    channels: [BTreeMap<Vec<u8>, BTreeMap<u64, C>>; 2],
+    with_patterns: BTreeSet<u64>,
+    /// Subscribers with a name that a keyspace event can match.
+    with_events: BTreeSet<u64>,
+    /// The totals of users with restricted rights.
+    users: BTreeMap<String, UserTotals>,
+    /// The start of the current [`WORK_INTERVAL`].
+    counted_since: Instant,
+}
+
+#[derive(Debug, Default)]
+struct UserTotals {
+    pattern_count: usize,
+    work: u64,
+}
+
+#[derive(Debug)]
+struct Subscriber<C> {
+    connection: C,
+    /// Indexed by [`TopicKind`].
+    names: [BTreeSet<Vec<u8>>; 3],
+    event_name_count: usize,
+    user: Option<String>,
+    share: Share,
+    /// Comparison steps in the current interval.
+    work: u64,
+}
+
+/// The subscriptions of one client that a message matches: `None` for the channel itself, or a pattern.
+pub(super) type Matches<'a> = SmallVec<[Option<&'a [u8]>; 2]>;
+
+/// A client that may be a recipient of a message.
+pub(super) struct Recipient<'a, C> {
+    pub(super) connection: C,
+    /// `None` if its patterns have exceeded their budget.
+    pub(super) matches: Option<Matches<'a>>,
+    /// The comparison steps that were taken.
+    pub(super) steps: u64,
+}
+
+const KINDS: [TopicKind; 3] = [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard];
+
+const fn bytes_of(name: &[u8]) -> usize {
+    NAME_COPY_COUNT * (name.len() + ENTRY_BYTES)
+}
+
+/// Whether a keyspace event can match a subscription. For a pattern this may be a false positive.
+#[must_use]
+pub fn is_for_events(kind: TopicKind, name: &[u8]) -> bool {
+    let is_special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
+    let special = name.iter().position(is_special).filter(|_| kind == TopicKind::Pattern);
+    let literal = special.map_or(name, |at| &name[..at]);
+    let may_match = |prefix: &[u8]| {
+        literal.starts_with(prefix) || (special.is_some() && prefix.starts_with(literal))
+    };
+    kind != TopicKind::Shard && [KEYSPACE, KEYEVENT].into_iter().any(may_match)
+}
+
+impl UserTotals {
+    /// Checks that the user may add a pattern.
+    fn check(&self) -> Result<(), Failure> {
+        if self.pattern_count >= USER_PATTERN_COUNT_MAX {
+            return Err(Failure::text(format!(
+                "ERR a user can subscribe to {USER_PATTERN_COUNT_MAX} patterns"
+            )));
+        }
+        if self.work > USER_WORK_MAX {
+            let text = "ERR the subscriptions of this user take too long: try again in a second";
+            return Err(Failure::text(text));
+        }
+        Ok(())
+    }
+}
+
+impl<C: Copy> Subscriptions<C> {
+    pub(super) fn new(core: usize, directory: Arc<Directory>) -> Self {
+        Self {
+            core,
+            directory,
+            subscribers: BTreeMap::new(),
+            channels: Default::default(),
+            with_patterns: BTreeSet::new(),
+            with_events: BTreeSet::new(),
+            users: BTreeMap::new(),
+            counted_since: Instant::ZERO,
+        }
+    }
+
+    fn check(
+        &self,
+        applicant: &Applicant<'_, C>,
+        kind: TopicKind,
+        name: &[u8],
+    ) -> Result<(), Failure> {
+        check_channel(name)?;
+        let (count_max, what) = match kind {
+            TopicKind::Pattern => (PATTERN_COUNT_MAX, "patterns"),
+            _ => (CHANNEL_COUNT_MAX, "channels"),
+        };
+        if self.counts(applicant.client)[kind as usize] >= count_max {
+            return Err(Failure::text(format!("ERR a client can subscribe to {count_max} {what}")));
+        }
+        let user = applicant.user.filter(|_| kind == TopicKind::Pattern);
+        user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
+    }
+
+    /// Adds a subscription, unless the client already has it. `kind` must not be [`TopicKind::Changes`]. `O(log n)`.
+    ///
+    /// # Errors
+    ///
+    /// When the name is too long, or the client or its user would exceed a limit. Nothing has changed.
+    pub fn subscribe(
+        &mut self,
+        now: Instant,
+        applicant: &Applicant<'_, C>,
+        kind: TopicKind,
+        name: &[u8],
+    ) -> Result<(), Failure> {
+        let Applicant { client, connection, user, ref owner } = *applicant;
+        if self.subscribers.get(&client).is_some_and(|it| it.names[kind as usize].contains(name)) {
+            return Ok(());
+        }
+        self.renew_budgets(now);
+        self.check(applicant, kind, name)?;
+        let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber {
+            connection,
+            names: Default::default(),
+            event_name_count: 0,
+            user: user.map(str::to_owned),
+            share: owner.share(),
+            work: 0,
+        });
+        if let Err(who) = subscriber.share.add(bytes_of(name)) {
+            self.prune(client);
+            return Err(Failure::text(format!(
+                "ERR too many bytes are held for {who} (input_limit)"
+            )));
+        }
+        subscriber.names[kind as usize].insert(name.to_vec());
+        if is_for_events(kind, name) {
+            subscriber.event_name_count += 1;
+            self.with_events.insert(client);
+        }
+        if kind == TopicKind::Pattern {
+            self.with_patterns.insert(client);
+            if let Some(user) = &subscriber.user {
+                self.users.entry(user.clone()).or_default().pattern_count += 1;
+            }
+        } else {
+            let channels = &mut self.channels[usize::from(kind == TopicKind::Shard)];
+            channels.entry(name.to_vec()).or_default().insert(client, connection);
+        }
+        self.directory
+            .add(&Topic { kind, name: name.to_vec() }, directory::Subscriber::Client(self.core));
+        Ok(())
+    }
+
+    /// Removes a subscription, if the client has it. `O(log n)`.
+    pub fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
+        let Some(subscriber) = self.subscribers.get_mut(&client) else { return };
+        let Some(name) = subscriber.names[kind as usize].take(name) else { return };
+        subscriber.share.subtract(bytes_of(&name));
+        subscriber.event_name_count -= usize::from(is_for_events(kind, &name));
+        if kind == TopicKind::Pattern {
+            if let Some(totals) = subscriber.user.as_ref().and_then(|user| self.users.get_mut(user))
+            {
+                totals.pattern_count -= 1;
+            }
+        } else {
+            let channels = &mut self.channels[usize::from(kind == TopicKind::Shard)];
+            let subscribers = channels.get_mut(&name).expect("a channel has its subscribers");
+            subscribers.remove(&client);
+            if subscribers.is_empty() {
+                channels.remove(&name);
+            }
+        }
+        self.directory.remove(&Topic { kind, name }, &directory::Subscriber::Client(self.core));
+        self.prune(client);
+    }
+
+    /// Removes all subscriptions of a client.
+    pub fn unsubscribe_all(&mut self, client: u64) {
+        for kind in KINDS {
+            self.names(client, kind).iter().for_each(|name| self.unsubscribe(client, kind, name));
+        }
+    }
+
+    /// Removes a client from the indexes for which it has no name left.
+    fn prune(&mut self, client: u64) {
+        let subscriber = &self.subscribers[&client];
+        if subscriber.event_name_count == 0 {
+            self.with_events.remove(&client);
+        }
+        if subscriber.names[TopicKind::Pattern as usize].is_empty() {
+            self.with_patterns.remove(&client);
+        }
+        if subscriber.names.iter().all(BTreeSet::is_empty) {
+            self.subscribers.remove(&client);
+        }
+    }
+
+    /// Starts a new [`WORK_INTERVAL`] if the current one is over.
+    pub(super) fn renew_budgets(&mut self, now: Instant) {
+        if now.saturating_since(self.counted_since) >= WORK_INTERVAL {
+            self.counted_since = now;
+            self.subscribers.values_mut().for_each(|it| it.work = 0);
+            self.users.retain(|_, totals| totals.pattern_count > 0);
+            self.users.values_mut().for_each(|totals| totals.work = 0);
+        }
+    }
+
+    /// The numbers of a client's channels, patterns and shard channels.
+    #[must_use]
+    pub fn counts(&self, client: u64) -> [usize; 3] {
+        self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeSet::len))
+    }
+
+    /// The number of clients with subscriptions.
+    #[must_use]
+    pub fn subscriber_count(&self) -> usize {
+        self.subscribers.len()
+    }
+
+    /// Whether a keyspace event can match any subscription.
+    #[must_use]
+    pub fn wants_events(&self) -> bool {
+        !self.with_events.is_empty()
+    }
+
+    /// Copies of a client's subscribed names of one kind, sorted.
+    #[must_use]
+    pub fn names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
+        self.subscribers
+            .get(&client)
+            .iter()
+            .flat_map(|it| &it.names[kind as usize])
+            .cloned()
+            .collect()
+    }
+
+    /// Whether `is_allowed` accepts every subscription of a client.
+    pub fn all(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
+        let Some(subscriber) = self.subscribers.get(&client) else { return true };
+        KINDS
+            .into_iter()
+            .all(|kind| subscriber.names[kind as usize].iter().all(|name| is_allowed(kind, name)))
+    }
+
+    /// Visits the subscribers of a channel and the clients with patterns, each once, in the order of their numbers from
+    /// `first` on. Stops after `visit` has returned false, and then returns the number at which to resume.
+    pub(super) fn visit(
+        &mut self,
+        (kind, channel): (TopicKind, &[u8]),
+        first: u64,
+        mut visit: impl FnMut(Recipient<'_, C>) -> bool,
+    ) -> Option<u64> {
+        let free_steps = FREE_PASS_COUNT * (channel.len() as u64 + 16);
+        let named = self.channels[usize::from(kind == TopicKind::Shard)].get(channel);
+        let mut named = named.into_iter().flat_map(|all| all.range(first..)).peekable();
+        let mut patterned =
+            self.with_patterns.range(first..).take_while(|_| kind == TopicKind::Channel).peekable();
+        loop {
+            let candidates =
+                [named.peek().map(|(client, _)| **client), patterned.peek().map(|it| **it)];
+            let client = candidates.into_iter().flatten().min()?;
+            let by_name =
+                named.next_if(|(its, _)| **its == client).map(|(_, connection)| *connection);
+            let matches: Matches<'_> = by_name.iter().map(|_| None).collect();
+            let recipient = match (patterned.next_if_eq(&&client), by_name) {
+                (None, Some(connection)) => {
+                    Recipient { connection, matches: Some(matches), steps: 0 }
+                }
+                _ => {
+                    let subscriber =
+                        self.subscribers.get_mut(&client).expect("the client has patterns");
+                    subscriber.add_patterns(matches, channel, free_steps, &mut self.users)
+                }
+            };
+            if !visit(recipient) {
+                return Some(client + 1);
+            }
+        }
+    }
+
+    /// Visits the clients that a keyspace event can match and that `is_allowed` accepts. All their comparisons count.
+    pub(super) fn visit_for_event<X>(
+        &mut self,
+        channel: &[u8],
+        context: &mut X,
+        is_allowed: impl Fn(&mut X, C) -> bool,
+        mut visit: impl FnMut(&mut X, Recipient<'_, C>),
+    ) {
+        for client in &self.with_events {
+            let subscriber =
+                self.subscribers.get_mut(client).expect("the client has subscriptions");
+            if is_allowed(context, subscriber.connection) {
+                let is_named = subscriber.names[TopicKind::Channel as usize].contains(channel);
+                let matches = is_named.then_some(None).into_iter().collect();
+                visit(context, subscriber.add_patterns(matches, channel, 0, &mut self.users));
+            }
+        }
+    }
+
+    /// The connections of the clients that a keyspace event can match.
+    pub(super) fn event_connections(&self) -> impl Iterator<Item = C> {
+        self.with_events.iter().map(|client| self.subscribers[client].connection)
+    }
+}
+
+impl<C: Copy> Subscriber<C> {
+    /// Adds the patterns that match `channel`, and charges the comparisons beyond `free_steps` to the client and its user.
+    fn add_patterns<'a>(
+        &'a mut self,
+        mut matches: Matches<'a>,
+        channel: &[u8],
+        free_steps: u64,
+        users: &mut BTreeMap<String, UserTotals>,
+    ) -> Recipient<'a, C> {
+        let totals = self.user.as_ref().and_then(|user| users.get_mut(user));
+        if totals.as_ref().is_some_and(|it| it.work > USER_WORK_MAX) {
+            return Recipient { connection: self.connection, matches: None, steps: 0 };
+        }
+        let mut left = MESSAGE_WORK_MAX + free_steps;
+        let compared = self.names[TopicKind::Pattern as usize].iter().try_for_each(|pattern| {
+            matches.extend(
+                glob::matches_within(pattern, channel, &mut left)?.then_some(Some(&pattern[..])),
+            );
+            Some(())
+        });
+        let charged = compared.map_or(MESSAGE_WORK_MAX, |()| MESSAGE_WORK_MAX.saturating_sub(left));
+        self.work += charged;
+        totals.into_iter().for_each(|totals| totals.work += charged);
+        let matches = compared.filter(|()| self.work <= WORK_MAX).map(|()| matches);
+        Recipient {
+            connection: self.connection,
+            matches,
+            steps: MESSAGE_WORK_MAX + free_steps - left,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_work_outlives_subscriptions_for_an_interval() {
+        let mut subscriptions = Subscriptions::<()>::new(0, Arc::default());
+        let totals = UserTotals { pattern_count: 0, work: USER_WORK_MAX + 1 };
+        subscriptions.users.insert("a".to_owned(), totals);
+        subscriptions.renew_budgets(Instant::ZERO + WORK_INTERVAL / 2);
+        assert!(
+            subscriptions.users["a"].check().is_err(),
+            "reconnecting does not renew the budget"
+        );
+        subscriptions.renew_budgets(Instant::ZERO + WORK_INTERVAL);
+        assert!(subscriptions.users.is_empty());
+    }
+
+    #[test]
+    fn event_names_are_recognized() {
+        use TopicKind::{Channel, Pattern, Shard};
+        for (name, kind, expected) in [
+            ("__keyspace@0__:a", Channel, true),
+            ("__keyspace@0__:a", Shard, false),
+            ("__keyevent@0__:del", Channel, true),
+            ("__keyevent@1__:del", Channel, false),
+            ("__keyspace@0__*", Channel, false),
+            ("news", Channel, false),
+            ("__keyspace@0__:app:*", Pattern, true),
+            ("__key*__:*", Pattern, true),
+            ("*", Pattern, true),
+            ("__keyspace@1__:*", Pattern, false),
+            ("__keyspace@0__", Pattern, false),
+            ("news.*", Pattern, false),
+        ] {
+            assert_eq!(is_for_events(kind, name.as_bytes()), expected, "{name}");
+        }
+    }
+}

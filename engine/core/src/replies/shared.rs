@@ -1,0 +1,240 @@
+//! Encoded messages that several connections queue without copying them.
+
+use std::rc::Rc;
+
+use super::marks::HoldMarks;
+use super::{QueuedReply, Replies};
+use crate::account::{Account, Weight};
+
+/// Approximate private memory of one reference to a [`SharedFrame`] in a connection's queue, in bytes.
+pub const REFERENCE_BYTES: usize = 256;
+
+/// Immutable RESP bytes. They are charged to their core once, until the last reference is dropped.
+#[derive(Clone, Debug)]
+pub struct SharedFrame(Rc<Frame>);
+
+#[derive(Debug)]
+struct Frame {
+    bytes: Vec<u8>,
+    position: u64,
+    _weight: Weight,
+}
+
+impl SharedFrame {
+    /// The encoded bytes.
+    #[inline]
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.0.bytes
+    }
+
+    pub(super) fn position(&self) -> u64 {
+        self.0.position
+    }
+}
+
+/// Creates the shared frames of one core, and accounts for them.
+#[derive(Debug, Default)]
+pub(crate) struct Frames {
+    live: Account,
+    /// The bytes of all frames ever created. It serves as a clock for their age.
+    position: u64,
+}
+
+impl Frames {
+    pub(crate) fn create(&mut self, bytes: Vec<u8>) -> SharedFrame {
+        let (position, weight) = (self.position, self.live.weigh(bytes.len()));
+        self.position += bytes.len() as u64;
+        SharedFrame(Rc::new(Frame { bytes, position, _weight: weight }))
+    }
+
+    /// Bytes of the frames that are still referenced.
+    pub(crate) fn live_bytes(&self) -> usize {
+        self.live.bytes()
+    }
+
+    /// The cost of a backlog: its size times its age. Size alone would single out a fast reader of one long message;
+    /// age alone, a slow reader of a short one.
+    pub(crate) fn cost(&self, backlog: SharedBacklog) -> u128 {
+        backlog.bytes as u128 * u128::from(self.position - backlog.oldest)
+    }
+}
+
+/// The shared frames that one connection has not sent yet.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedBacklog {
+    pub(super) bytes: usize,
+    /// The position of the oldest frame.
+    pub(super) oldest: u64,
+}
+
+/// Push messages that must wait for the end of a reply which is written in parts.
+#[derive(Debug, Default)]
+pub struct Deferred {
+    bytes: Vec<u8>,
+    /// Each frame follows this many of `bytes`.
+    frames: Vec<(usize, SharedFrame)>,
+    shared_bytes: usize,
+}
+
+impl Deferred {
+    /// The buffer to which a message is appended.
+    pub const fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
+    /// Appends a reference to a frame.
+    pub fn share(&mut self, frame: &SharedFrame) {
+        self.shared_bytes += frame.bytes().len();
+        self.frames.push((self.bytes.len(), frame.clone()));
+    }
+
+    /// Bytes to send, including those of shared frames.
+    #[inline]
+    #[must_use]
+    pub const fn len(&self) -> usize {
+        self.bytes.len() + self.shared_bytes
+    }
+
+    /// Whether there is nothing to send.
+    #[inline]
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Memory that belongs to this connection alone, in bytes.
+    #[inline]
+    #[must_use]
+    pub const fn private_bytes(&self) -> usize {
+        self.bytes.len() + self.frames.len() * REFERENCE_BYTES
+    }
+
+    /// The shared frames here and in `replies`, which precede these; `None` if there are none.
+    #[must_use]
+    pub fn shared_backlog<B: Clone, H: Copy + PartialEq>(
+        &self,
+        replies: &Replies<B, H>,
+    ) -> Option<SharedBacklog> {
+        let own = self
+            .frames
+            .first()
+            .map(|(_, frame)| SharedBacklog { bytes: 0, oldest: frame.position() });
+        let first = replies.shared_backlog().or(own)?;
+        Some(SharedBacklog { bytes: first.bytes + self.shared_bytes, ..first })
+    }
+
+    /// Moves all messages to the end of `replies`.
+    pub fn release<B: Clone, H: Copy + PartialEq>(&mut self, replies: &mut Replies<B, H>) {
+        let Self { bytes, frames, .. } = std::mem::take(self);
+        let mut start = 0;
+        for (end, frame) in frames {
+            replies.buffer().extend_from_slice(&bytes[std::mem::replace(&mut start, end)..end]);
+            replies.share(&frame);
+        }
+        replies.buffer().extend_from_slice(&bytes[start..]);
+    }
+}
+
+impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
+    /// Appends a reference to a frame, in constant time. [`Replies::fill_output`] copies it later, piece by piece.
+    pub fn share(&mut self, frame: &SharedFrame) {
+        self.shared_bytes += frame.bytes().len();
+        self.shared_count += 1;
+        self.push(QueuedReply::Shared(frame.clone(), 0));
+    }
+
+    /// Copies from the shared frames that are next, until the output has `bytes_max` bytes. A driver calls it just before
+    /// [`Replies::take_output`], so a connection holds private copies only of what it is sending.
+    #[inline]
+    pub fn fill_output(&mut self, bytes_max: impl FnOnce() -> usize) {
+        if self.shared_count > 0 {
+            self.copy_shared(bytes_max());
+        }
+    }
+
+    fn copy_shared(&mut self, bytes_max: usize) {
+        while self.output.len() < bytes_max {
+            let (is_last, room) = (self.slots.len() == 1, bytes_max - self.output.len());
+            let wanted = room.min(self.len() - self.output.len());
+            let Some(QueuedReply::Shared(frame, offset)) = self.slots.front_mut() else { return };
+            let rest = &frame.bytes()[*offset..];
+            let len = rest.len().min(room);
+            self.output.reserve_exact(wanted);
+            self.output.extend_from_slice(&rest[..len]);
+            *offset += len;
+            self.shared_bytes -= len;
+            self.held_bytes -= if is_last { 0 } else { len };
+            if len == rest.len() {
+                self.slots.pop_front();
+                self.base += 1;
+                self.shared_count -= 1;
+                self.flush();
+            }
+        }
+    }
+
+    /// The part of [`Replies::len`] that takes memory of this connection alone.
+    #[inline]
+    pub fn private_bytes(&self) -> usize {
+        self.len() - self.shared_bytes + self.shared_count * REFERENCE_BYTES
+    }
+
+    /// The shared frames in the queue; `None` if there are none.
+    pub fn shared_backlog(&self) -> Option<SharedBacklog> {
+        self.slots.iter().find_map(|slot| match slot {
+            QueuedReply::Shared(frame, _) => {
+                Some(SharedBacklog { bytes: self.shared_bytes, oldest: frame.position() })
+            }
+            _ => None,
+        })
+    }
+
+    /// Releases all shared frames. This corrupts the output, so the connection must be closed first.
+    pub fn discard_shared(&mut self) {
+        for slot in &mut self.slots {
+            if matches!(slot, QueuedReply::Shared(..)) {
+                *slot = QueuedReply::Ready(Vec::new(), HoldMarks::default());
+            }
+        }
+        (self.shared_bytes, self.shared_count) = (0, 0);
+        self.held_bytes = self.slots.iter().rev().skip(1).map(QueuedReply::len).sum();
+        self.flush();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replies::Gather;
+    use crate::reply_to::Part;
+    use crate::resp::Protocol;
+    use crate::wait::HoldState;
+
+    #[test]
+    fn shared_frames_keep_their_place_among_replies() {
+        let (mut frames, mut replies) = (Frames::default(), Replies::<(), ()>::default());
+        let sequence = replies.wait(Gather::One, Protocol::Resp2, 1, false, ());
+        replies.share(&frames.create(b"bcdef".to_vec()));
+        let mut deferred = Deferred::default();
+        deferred.buffer().push(b'h');
+        deferred.share(&frames.create(b"ijk".to_vec()));
+        deferred.buffer().push(b'l');
+        replies.buffer().push(b'g');
+        assert_eq!(deferred.shared_backlog(&replies).map(|it| (it.bytes, it.oldest)), Some((8, 0)));
+        deferred.release(&mut replies);
+        assert!(!replies.has_output());
+        replies.deliver(sequence, Part::Reply, b"a");
+        let mut sent = Vec::new();
+        while replies.has_output() {
+            replies.fill_output(|| 2);
+            sent.extend(replies.take_output(|_| HoldState::Durable, |(), _| {}));
+            assert_eq!(sent.len() + replies.len(), 12);
+        }
+        assert_eq!(sent, b"abcdefghijkl");
+        assert_eq!(
+            (frames.live_bytes(), replies.private_bytes(), replies.are_over()),
+            (0, 0, true)
+        );
+    }
+}

@@ -1,0 +1,327 @@
+//! Simulates pub/sub on one node: the routers, fan-outs and reply queues of its cores, with limits scaled down.
+//!
+//! Time passes in rounds. In each one every core runs once, in random order and with a random share of its effort.
+//! Busy channels are flooded by plain publishers, transactions and a peer, and their subscribers read quickly, slowly or
+//! not at all. *Bystanders* publish and read little, on channels of their own.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use fastrand::Rng;
+use gridkv_cluster::Instant;
+use gridkv_core::account::{Effort, Kept};
+use gridkv_core::clock::ManualClock;
+use gridkv_core::pubsub::changed::ChangedKeys;
+use gridkv_core::pubsub::directory::Directory;
+use gridkv_core::pubsub::fanout::{self, Connections, Disconnect, Fanout, Outlet};
+use gridkv_core::pubsub::router::{self, Backlog, Delivery, Intent, Publisher, Router};
+use gridkv_core::pubsub::subscriptions::Applicant;
+use gridkv_core::pubsub::{Entry, TopicKind};
+use gridkv_core::replies::Replies;
+use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
+use gridkv_core::resp::{Protocol, Reply};
+use gridkv_core::wait::HoldState;
+
+use super::properties;
+use crate::report::Report;
+
+const ROUND_COUNT: usize = 40;
+const PAYLOAD_BYTES_MAX: usize = 40_000;
+const ROUTER_LIMITS: router::Limits =
+    router::Limits { work: 50_000, publisher_work: 20_000, bytes: 400_000, reserve_bytes: 160_000 };
+const BUSY: [(TopicKind, &str); 3] =
+    [(TopicKind::Channel, "busy:1"), (TopicKind::Channel, "busy:2"), (TopicKind::Shard, "busy:1")];
+const QUIET: [(TopicKind, &str); 2] =
+    [(TopicKind::Channel, "quiet:1"), (TopicKind::Shard, "quiet:1")];
+
+/// A connection with subscriptions.
+pub(super) struct Subscriber {
+    core: usize,
+    protocol: Protocol,
+    /// A channel comes before the patterns, which are sorted. Each pattern is a prefix and a star.
+    topics: Vec<(TopicKind, &'static str)>,
+    /// Bytes that it reads per round.
+    speed: usize,
+    replies: Replies<(), ()>,
+    pub(super) is_bystander: bool,
+    /// What it should receive from each publishing core, message by message, with the round of each.
+    pub(super) expected: Vec<VecDeque<(usize, Vec<u8>)>>,
+    /// Bytes that were read, and do not form a whole message yet.
+    pub(super) received: Vec<u8>,
+    pub(super) disconnect: Option<Disconnect>,
+}
+
+struct Subscribers(Vec<Subscriber>);
+
+/// The connections of one core.
+struct Queues<'a>(usize, &'a mut Subscribers);
+
+struct Core {
+    effort: Effort,
+    router: Router,
+    fanout: Fanout<usize>,
+    mailbox: VecDeque<Delivery>,
+    flooder: Publisher,
+    bystander: Publisher,
+}
+
+struct World {
+    rng: Rng,
+    limits: fanout::Limits,
+    cores: Vec<Core>,
+    subscribers: Subscribers,
+    round: usize,
+    message_count: u64,
+}
+
+impl Connections<usize> for Queues<'_> {
+    fn outlet(&mut self, id: usize) -> Option<Outlet> {
+        let Subscriber { protocol, replies, disconnect, .. } = &self.1.0[id];
+        disconnect.is_none().then(|| Outlet { protocol: *protocol, backlog_bytes: replies.len() })
+    }
+
+    fn may_read(&mut self, _: usize, _: &[u8]) -> bool {
+        true
+    }
+
+    fn write(&mut self, id: usize, bytes: &[u8]) {
+        let replies = &mut self.1.0[id].replies;
+        replies.begin();
+        replies.buffer().extend_from_slice(bytes);
+    }
+
+    fn share(&mut self, id: usize, frame: &SharedFrame) {
+        self.1.0[id].replies.share(frame);
+    }
+
+    fn disconnect(&mut self, id: usize, reason: Disconnect) {
+        let subscriber = &mut self.1.0[id];
+        subscriber.disconnect = Some(reason);
+        if reason == Disconnect::Backlog {
+            subscriber.replies.discard_shared();
+        }
+    }
+
+    fn shared_backlogs(&mut self) -> Vec<(usize, SharedBacklog)> {
+        let own = self.1.0.iter().enumerate().filter(|(_, it)| it.core == self.0);
+        own.filter_map(|(id, it)| Some((id, it.replies.shared_backlog()?))).collect()
+    }
+}
+
+impl Subscriber {
+    fn new(rng: &mut Rng, core_count: usize, is_bystander: bool) -> Self {
+        let (channels, patterns): (&[_], &[_]) =
+            if is_bystander { (&QUIET, &["q*"]) } else { (&BUSY, &["b*", "busy:1*"]) };
+        let mut topics: Vec<_> = channels.iter().copied().filter(|_| rng.bool()).collect();
+        topics.extend(
+            patterns.iter().filter(|_| rng.u8(..3) == 0).map(|it| (TopicKind::Pattern, *it)),
+        );
+        Self {
+            core: rng.usize(..core_count),
+            protocol: if rng.bool() { Protocol::Resp2 } else { Protocol::Resp3 },
+            topics,
+            speed: if is_bystander { usize::MAX } else { [0, 5_000, usize::MAX][rng.usize(..3)] },
+            replies: Replies::default(),
+            is_bystander,
+            expected: vec![VecDeque::new(); core_count],
+            received: Vec::new(),
+            disconnect: None,
+        }
+    }
+
+    /// The reference model: the frames that a message causes for this subscriber.
+    fn frames(&self, (kind, channel): (TopicKind, &str), payload: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        for &(its_kind, name) in &self.topics {
+            let head: &[&str] = match (its_kind, kind) {
+                (TopicKind::Pattern, TopicKind::Channel)
+                    if channel.starts_with(name.trim_end_matches('*')) =>
+                {
+                    &["pmessage", name, channel]
+                }
+                _ if (its_kind, name) != (kind, channel) => continue,
+                (TopicKind::Shard, _) => &["smessage", channel],
+                _ => &["message", channel],
+            };
+            let mut reply = Reply::new(&mut out, self.protocol);
+            reply.push(head.len() + 1);
+            head.iter().for_each(|word| reply.bulk(word.as_bytes()));
+            reply.bulk(payload);
+        }
+        out
+    }
+
+    fn read(&mut self, piece_bytes: usize) {
+        let mut left = if self.disconnect == Some(Disconnect::Backlog) { 0 } else { self.speed };
+        while left > 0 && self.replies.has_output() {
+            self.replies.fill_output(|| piece_bytes);
+            let output = self.replies.take_output(|_| HoldState::Durable, |(), _| {});
+            left = left.saturating_sub(output.len());
+            self.received.extend(output);
+        }
+    }
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::with_seed(seed);
+        let (directory, core_count) = (Arc::new(Directory::default()), rng.usize(1..=3));
+        let backlogs: Vec<Arc<Backlog>> = (0..core_count).map(|_| Arc::default()).collect();
+        let core = |number| {
+            let effort = Effort::new(Rc::new(ManualClock::default()));
+            let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
+            let mut router = Router::new(number, &backlogs, changed, effort.clone(), 0);
+            router.limits = ROUTER_LIMITS;
+            let fanout = Fanout::new(number, Arc::clone(&directory), effort.clone());
+            let (flooder, bystander) = Default::default();
+            Core { effort, router, fanout, mailbox: VecDeque::new(), flooder, bystander }
+        };
+        let cores = (0..core_count).map(core).collect();
+        let subscribers =
+            (0..rng.usize(4..12)).map(|id| Subscriber::new(&mut rng, core_count, id < 3));
+        let subscribers = Subscribers(subscribers.collect());
+        let limits = fanout::Limits {
+            backlog_bytes: rng.usize(200_000..2_000_000),
+            shared_bytes: rng.usize(200_000..1_000_000),
+        };
+        let mut world = Self { rng, limits, cores, subscribers, round: 0, message_count: 0 };
+        for id in 0..world.subscribers.0.len() {
+            for (kind, name) in world.subscribers.0[id].topics.clone() {
+                world.subscribe(id, kind, name);
+            }
+        }
+        world
+    }
+
+    fn subscribe(&mut self, id: usize, kind: TopicKind, name: &str) {
+        let owner = Kept::default().owner(None, usize::MAX);
+        let applicant = Applicant { client: id as u64, connection: id, user: None, owner };
+        let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
+        subscriptions
+            .subscribe(Instant::ZERO, &applicant, kind, name.as_bytes())
+            .expect("it is within the limits");
+    }
+
+    /// Encodes a unique message, and adds it to the reference model.
+    fn message(
+        &mut self,
+        core: usize,
+        topic: (TopicKind, &str),
+        len: usize,
+        entries: &mut Vec<u8>,
+    ) {
+        self.message_count += 1;
+        let mut payload = self.message_count.to_le_bytes().to_vec();
+        payload.resize(8 + len, b'm');
+        for subscriber in self.subscribers.0.iter_mut().filter(|it| it.disconnect.is_none()) {
+            let frames = subscriber.frames(topic, &payload);
+            if !frames.is_empty() {
+                subscriber.expected[core].push_back((self.round, frames));
+            }
+        }
+        Entry::Message { kind: topic.0, channel: topic.1.as_bytes(), payload: &payload }
+            .push(entries);
+    }
+
+    fn publish(&mut self, number: usize, report: &mut Report) {
+        let Core { router, flooder, bystander, .. } = &self.cores[number];
+        let waits = [(*flooder, Intent::MayPublish), (*bystander, Intent::Publishes)]
+            .map(|(who, intent)| router.must_wait(who, intent));
+        let (mut flood, mut quiet, is_from_peer) = (Vec::new(), Vec::new(), self.rng.u8(..4) == 0);
+        report.add("pub/sub: throttled publishers", waits[0].into());
+        if is_from_peer || !waits[0] {
+            let len_max = [20, 2_000, PAYLOAD_BYTES_MAX][self.rng.usize(..3)];
+            let (mut topic, count) = (BUSY[0], self.rng.usize(..20));
+            for _ in 0..count {
+                topic =
+                    if self.rng.u8(..4) == 0 { BUSY[self.rng.usize(..BUSY.len())] } else { topic };
+                let len = self.rng.usize(..len_max);
+                self.message(number, topic, len, &mut flood);
+            }
+        }
+        if !waits[1] {
+            let (topic, len) = (QUIET[self.rng.usize(..QUIET.len())], self.rng.usize(..700));
+            self.message(number, topic, len, &mut quiet);
+        }
+        let Core { router, flooder, bystander, .. } = &mut self.cores[number];
+        if is_from_peer {
+            router.on_peer_messages(&flood)
+        } else {
+            router.publish_all(flooder, &flood)
+        }
+        router.publish_all(bystander, &quiet);
+    }
+
+    /// One event loop iteration of a core.
+    fn tick(&mut self, number: usize) {
+        // A pattern that matches nothing comes and goes, also in the middle of a run.
+        let id = self.rng.usize(..self.subscribers.0.len());
+        if self.rng.bool() {
+            self.subscribe(id, TopicKind::Pattern, "z*");
+        } else {
+            let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
+            subscriptions.unsubscribe(id as u64, TopicKind::Pattern, b"z*");
+        }
+        let mut posted = Vec::new();
+        self.cores[number].router.post(|to, delivery| {
+            if to != number && self.rng.u8(..8) == 0 {
+                return Some(delivery);
+            }
+            posted.push((to, delivery));
+            None
+        });
+        posted.into_iter().for_each(|(to, delivery)| self.cores[to].mailbox.push_back(delivery));
+        let Core { effort, router, fanout, mailbox, .. } = &mut self.cores[number];
+        mailbox.drain(..).for_each(|delivery| fanout.on_delivery(delivery));
+        effort.renew();
+        effort.add(Effort::TURN - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
+        fanout.deliver(Instant::ZERO, self.limits, &mut Queues(number, &mut self.subscribers));
+        router.poll_room();
+        let bytes_max = self.limits.shared_bytes;
+        assert!(fanout.shared_bytes() <= bytes_max, "shared frames exceed their limit");
+        for subscriber in self.subscribers.0.iter_mut().filter(|it| it.core == number) {
+            subscriber.read(self.rng.usize(1_000..50_000));
+            properties::subscribers_are_isolated(subscriber, self.round);
+        }
+    }
+}
+
+/// Runs the scenario of a seed.
+///
+/// # Panics
+///
+/// When a property is violated.
+pub(super) fn run(seed: u64, report: &mut Report) {
+    let mut world = World::new(seed);
+    let mut order: Vec<usize> = (0..world.cores.len()).collect();
+    let last_round = ROUND_COUNT + properties::DELAY_ROUNDS_MAX;
+    for round in 0..=last_round {
+        world.round = round;
+        world.rng.shuffle(&mut order);
+        for &number in &order {
+            if round < ROUND_COUNT {
+                world.publish(number, report);
+            }
+            world.tick(number);
+        }
+    }
+    let mut ends = BTreeMap::<String, u64>::new();
+    for subscriber in &mut world.subscribers.0 {
+        subscriber.speed = usize::MAX;
+        subscriber.read(PAYLOAD_BYTES_MAX);
+        properties::subscribers_are_isolated(subscriber, last_round);
+        let is_complete = subscriber.expected.iter().all(VecDeque::is_empty);
+        assert!(
+            is_complete || subscriber.disconnect.is_some(),
+            "a subscriber silently misses messages"
+        );
+        *ends
+            .entry(
+                subscriber.disconnect.map_or_else(|| "complete".to_owned(), |it| format!("{it:?}")),
+            )
+            .or_default() += 1;
+    }
+    ends.iter().for_each(|(end, count)| report.add(&format!("pub/sub: subscribers {end}"), *count));
+    assert!(world.cores.iter().all(|core| core.fanout.shared_bytes() == 0), "shared frames leak");
+}

@@ -1,0 +1,32 @@
+//! A subscriber receives the messages of each publishing core in order and without gaps. A bystander is never
+//! disconnected, and its messages are not held up by subscribers that read slowly or not at all.
+
+use crate::standalone::fanout::Subscriber;
+
+/// The most rounds that a bystander waits for a message. Only the CPU time for the backlog of its core counts.
+pub(in crate::standalone) const DELAY_ROUNDS_MAX: usize = 40;
+
+/// Consumes the complete messages that a subscriber has read by `round`.
+pub(in crate::standalone) fn subscribers_are_isolated(subscriber: &mut Subscriber, round: usize) {
+    let Subscriber { expected, received, is_bystander, disconnect, .. } = subscriber;
+    let mut rest = &received[..];
+    while let Some(its) =
+        expected.iter_mut().find(|its| its.front().is_some_and(|it| rest.starts_with(&it.1)))
+    {
+        let (_, frames) = its.pop_front().expect("it has matched");
+        rest = &rest[frames.len()..];
+    }
+    let mut next = expected.iter().filter_map(|its| its.front());
+    assert!(
+        rest.is_empty() || next.clone().any(|(_, frames)| frames.starts_with(rest)),
+        "a subscriber receives a message that is damaged, out of order or after a gap"
+    );
+    if *is_bystander {
+        assert!(disconnect.is_none(), "a bystander is disconnected: {disconnect:?}");
+        assert!(
+            next.all(|(published, _)| round <= published + DELAY_ROUNDS_MAX),
+            "a bystander waits too long"
+        );
+    }
+    received.drain(..received.len() - rest.len());
+}
