@@ -73,7 +73,11 @@ impl Runtime {
             return;
         };
         let Cluster { links, announcer, has_answers, .. } = &mut **cluster;
-        while let Some((to, message)) = routing.router.poll_peer() {
+        let directory = &*node.pubsub.directory;
+        counters.unsent_messages += routing.router.take_dropped_count();
+        // The control core may learn of the membership before this one does.
+        let is_ready = state_of(core).is_some() || !directory.is_member();
+        while is_ready && let Some((to, message)) = routing.router.poll_peer() {
             if let PeerMessage::Messages(entries) = message {
                 let is_sent = send_messages(links, core, &mut routing.router, to, entries);
                 counters.unsent_messages += u64::from(!is_sent);
@@ -81,23 +85,22 @@ impl Runtime {
                 send(links, core, to, &message);
             }
         }
-        let directory = &*node.pubsub.directory;
         if let Some(announcer) = announcer
             && (std::mem::take(has_answers) || routing.is_due || announcer.has_news(directory))
         {
             let others = |state: &ClusterState| {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()
             };
-            let alive: BTreeSet<NodeId> = state_of(core).map(others).unwrap_or_default();
-            if announcer
-                .turn(now.at, directory, &alive, |to, message| send(links, core, to, message))
-            {
+            let alive: Option<BTreeSet<NodeId>> = state_of(core).map(others);
+            if announcer.turn(now.at, directory, alive.as_ref(), |to, message| {
+                send(links, core, to, message)
+            }) {
                 node.ports.iter().for_each(|port| port.bell().ring());
             }
             let mut streams = node.pubsub.streams.lock().unwrap_or_else(PoisonError::into_inner);
             if !directory.is_tracked_here() {
                 *streams = Streams::default();
-            } else if streams.poll_lapse(now.wall, &alive) {
+            } else if streams.poll_lapse(now.wall, &alive.unwrap_or_default()) {
                 routing.router.invalidate(None);
             }
         }
@@ -120,7 +123,9 @@ impl Runtime {
             (PeerMessage::Interest(position, topics), Some(announcer)) => {
                 let answer =
                     announcer.on_interest(now.at, &node.pubsub.directory, from, position, topics);
-                send(&mut cluster.links, core, from, &answer);
+                if let Some(answer) = answer {
+                    send(&mut cluster.links, core, from, &answer);
+                }
                 cluster.has_answers = true;
             }
             (PeerMessage::Taken(position, is_taken), Some(announcer)) => {

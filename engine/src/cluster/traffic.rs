@@ -260,6 +260,8 @@ impl Runtime {
             replication.on_state(now, shards, cluster_state);
         });
         self.tell_failing(now);
+        // Messages must reach a member from the moment it is considered alive.
+        self.state.routing.is_due = true;
     }
 
     /// Computes tokens with the cluster's key from now on. A node that joins has served no keys

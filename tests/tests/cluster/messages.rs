@@ -67,6 +67,30 @@ fn restarted_node_learns_of_subscriptions() {
     });
 }
 
+#[test]
+fn messages_right_after_a_restart_arrive() {
+    despite_stalls(|| {
+        let mut cluster = Cluster::start(3, &Spec::file());
+        for _ in 0..3 {
+            let mut subscriber = cluster.members[1].connect();
+            subscriber.ask("SUBSCRIBE c");
+            cluster.members[2].kill();
+            cluster.members[2].start();
+            let mut publisher = cluster.members[2].connect();
+            publisher.ask("PUBLISH c plain");
+            publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
+            publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
+            // If the first messages are lost, this one arrives in their place.
+            until("a message arrives", || {
+                publisher.say("PUBLISH c last") == "0" && !subscriber.hears_nothing()
+            });
+            for expected in ["plain", "script", "transaction"] {
+                assert_eq!(subscriber.heard(), format!("message c {expected}"));
+            }
+        }
+    });
+}
+
 /// Reads a key until its value is known and not withdrawn yet.
 fn cached(cache: &mut Client, key: &str) -> String {
     cache.send(&["GET", key]);

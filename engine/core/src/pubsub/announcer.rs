@@ -10,13 +10,11 @@ use std::time::Duration;
 use gridkv_cluster::wire::pubsub::{PeerMessage, Position, Topic, TopicKind};
 use gridkv_cluster::{Instant, NodeId};
 
-use super::directory::Directory;
+use super::directory::{Directory, UPDATE_BYTES_MAX, update_bytes};
 
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
 /// While this node wants anything, each peer is asked this often whether it still knows.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// An update takes no further topic beyond this size.
-const UPDATE_BYTES_MAX: usize = 256 << 10;
 /// After this many bytes of news without an answer, a new series is cheaper to keep than their names.
 const NEWS_BYTES_MAX: usize = 8 << 20;
 
@@ -35,6 +33,8 @@ struct Peer {
     due_at: Option<Instant>,
     /// Whether any update of the series has had a topic.
     has_topics: bool,
+    /// The peer may have lost the series since the latest update was sent.
+    must_check: bool,
     confirmed: u64,
     /// Bytes of the topics that have changed since its last answer.
     news_bytes: usize,
@@ -66,22 +66,26 @@ impl Announcer {
         directory.interest_version() != self.version
     }
 
-    /// Sends what is due to the peers that are alive. `send` returns false when a message cannot leave. Call it after
+    /// Sends what is due to `members`, the peers that are alive; `None` while this node is not a member.
+    ///
+    /// `send` returns false when a message cannot leave. Call it after
     /// news and answers, and every tenth of a second. Returns true when the directory's confirmed version has risen.
     pub fn turn(
         &mut self,
         now: Instant,
         directory: &Directory,
-        alive: &BTreeSet<NodeId>,
+        members: Option<&BTreeSet<NodeId>>,
         mut send: impl FnMut(NodeId, &PeerMessage) -> bool,
     ) -> bool {
-        directory.keep_peers(alive);
+        directory.set_members(members);
+        let none = BTreeSet::new();
+        let alive = members.unwrap_or(&none);
         self.peers.retain(|node, peer| {
             alive.contains(node) && peer.restarts_at.is_none_or(|at| at > now)
         });
         if self.has_news(directory) {
             let (topics, version) = directory.take_unannounced();
-            let bytes: usize = topics.iter().map(|it| it.name.len() + size_of::<Topic>()).sum();
+            let bytes: usize = topics.iter().map(update_bytes).sum();
             for peer in self.peers.values_mut().filter(|it| it.restarts_at.is_none()) {
                 peer.untold.extend(topics.iter().cloned());
                 peer.news_bytes += bytes;
@@ -99,10 +103,12 @@ impl Announcer {
             }
         }
         let awaited = self.peers.values().filter(|peer| !peer.is_cut);
-        directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
+        members.is_some()
+            && directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
     }
 
-    /// Takes the interest of a peer, and returns the answer.
+    /// Takes the interest of a peer, and returns the answer. There is none while the peer is considered dead, because
+    /// it would confirm subscriptions to which this node sends nothing.
     pub fn on_interest(
         &mut self,
         now: Instant,
@@ -110,12 +116,15 @@ impl Announcer {
         from: NodeId,
         position: Position,
         topics: Vec<(Topic, bool)>,
-    ) -> PeerMessage {
+    ) -> Option<PeerMessage> {
+        if !directory.is_reachable(from) {
+            return None;
+        }
         // A peer that begins anew may have lost this node's series, too.
         if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.number == 1) {
-            peer.due_at = Some(now);
+            (peer.due_at, peer.must_check) = (Some(now), true);
         }
-        PeerMessage::Taken(position, directory.on_interest(from, position, topics))
+        Some(PeerMessage::Taken(position, directory.on_interest(from, position, topics)))
     }
 
     /// Takes the answer of a peer.
@@ -131,7 +140,9 @@ impl Announcer {
         if let Some((_, Some(version))) = peer.unanswered.take() {
             peer.confirmed = version;
         }
-        peer.due_at = peer.has_topics.then_some(now + CHECK_EVERY);
+        if !peer.must_check {
+            peer.due_at = peer.has_topics.then_some(now + CHECK_EVERY);
+        }
     }
 }
 
@@ -164,7 +175,7 @@ impl Peer {
             while bytes < UPDATE_BYTES_MAX
                 && let Some(topic) = self.untold.pop_first()
             {
-                bytes += topic.name.len() + size_of::<Topic>();
+                bytes += update_bytes(&topic);
                 let is_wanted = directory.count(topic.kind, &topic.name) > 0;
                 topics.push((topic, is_wanted));
             }
@@ -174,7 +185,7 @@ impl Peer {
         } else if !is_due {
             return None;
         }
-        self.due_at = Some(now + REPEAT_AFTER);
+        (self.due_at, self.must_check) = (Some(now + REPEAT_AFTER), false);
         let (topics, _) = self.unanswered.get_or_insert_with(|| {
             // The first of a series could not be repeated without its topics: a peer that has lost it would take it.
             self.position.number += 1;

@@ -5,6 +5,11 @@
 //! A message that is published after a subscription was confirmed must find it, on any core. Mail to all cores would
 //! need a round of answers for each subscription. So there is one table, with a version: a core keeps what it has looked
 //! up until the version changes, and takes the lock only then.
+//!
+//! # Unknown peers
+//!
+//! A reachable peer whose subscriptions have not arrived yet counts as subscribed to every channel. That is the state after
+//! either node starts, and after a peer was considered dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -20,6 +25,14 @@ use crate::glob;
 /// Steps for comparing one channel with all patterns: about a millisecond. The remaining patterns count as matching
 /// for the way of a message, and the cores of their subscribers decide.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
+
+/// An update of a node's interest takes no further topic beyond this size. So a smaller one completes the interest.
+pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
+
+/// What a topic adds to the size of an update. Nodes must agree on it.
+pub(super) const fn update_bytes(topic: &Topic) -> usize {
+    topic.name.len() + 32
+}
 
 /// Gets messages outside of the cores. It is called on the publisher's thread, and must not block.
 pub trait Listener: Debug + Send + Sync {
@@ -47,6 +60,8 @@ pub struct Audience {
     pub listeners: Vec<Arc<dyn Listener>>,
     /// Other nodes.
     pub nodes: SmallVec<[NodeId; 2]>,
+    /// True while this node is not a member of its cluster, so that `nodes` is unknown.
+    pub is_joining: bool,
 }
 
 impl Audience {
@@ -76,6 +91,10 @@ struct Table {
     topics: [BTreeMap<Vec<u8>, Audience>; 4],
     /// The last interest of each node, and all topics that it wants.
     peers: BTreeMap<NodeId, (Position, BTreeSet<Topic>)>,
+    /// The reachable other members; `None` unless this node is a member.
+    members: Option<BTreeSet<NodeId>>,
+    /// The peers of which all topics have arrived.
+    complete: BTreeSet<NodeId>,
     /// A number for the time since which each node wants changed keys, and the last such number.
     beginnings: BTreeMap<NodeId, u64>,
     last_beginning: u64,
@@ -113,6 +132,7 @@ impl Table {
     }
 
     fn forget_peer(&mut self, node: NodeId) {
+        self.complete.remove(&node);
         let (_, topics) = self.peers.remove(&node).unwrap_or_default();
         topics.iter().for_each(|topic| self.set_peer(node, topic, false));
     }
@@ -224,6 +244,11 @@ impl Directory {
                 }
             }
         }
+        if kind != TopicKind::Changes && table.unannounced.is_some() {
+            audience.is_joining = table.members.is_none();
+            let members = table.members.iter().flatten();
+            members.filter(|it| !table.complete.contains(it)).for_each(|it| audience.add_node(*it));
+        }
         (audience, MATCH_STEPS_MAX - steps)
     }
 
@@ -300,6 +325,10 @@ impl Directory {
             if last.is_none() {
                 table.forget_peer(node);
             }
+            if topics.iter().map(|(topic, _)| update_bytes(topic)).sum::<usize>() < UPDATE_BYTES_MAX
+            {
+                table.complete.insert(node);
+            }
             let (_, mut known) = table.peers.remove(&node).unwrap_or_default();
             for (topic, is_wanted) in topics {
                 table.set_peer(node, &topic, is_wanted);
@@ -310,12 +339,26 @@ impl Directory {
         true
     }
 
-    /// Forgets what other nodes than these want.
-    pub(super) fn keep_peers(&self, peers: &BTreeSet<NodeId>) {
-        let gone: Vec<NodeId> =
-            self.read().peers.keys().filter(|it| !peers.contains(it)).copied().collect();
-        for node in gone {
-            self.write(|table| table.forget_peer(node));
+    /// Whether this node is a member of a cluster, as last seen by the announcer.
+    pub fn is_member(&self) -> bool {
+        self.read().members.is_some()
+    }
+
+    /// Whether messages are sent to this peer.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        self.read().members.as_ref().is_some_and(|members| members.contains(&node))
+    }
+
+    /// Sets the reachable other members, and forgets the topics of all other nodes.
+    pub(super) fn set_members(&self, members: Option<&BTreeSet<NodeId>>) {
+        if self.read().members.as_ref() == members {
+            return;
         }
+        self.write(|table| {
+            let is_gone = |node: &NodeId| members.is_none_or(|members| !members.contains(node));
+            let gone: Vec<NodeId> = table.peers.keys().copied().filter(is_gone).collect();
+            gone.into_iter().for_each(|node| table.forget_peer(node));
+            table.members = members.cloned();
+        });
     }
 }

@@ -31,6 +31,8 @@ use crate::replies::shared::REFERENCE_BYTES;
 const INVALIDATION_BYTES_MAX: usize = 64 << 20;
 /// The fan-out never copies a longer message for each subscriber.
 pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
+/// Bytes of messages that a core keeps for other nodes until this node is a member.
+const EARLY_BYTES_MAX: usize = 32 << 20;
 /// What a message to one subscriber counts, besides its bytes.
 pub const DELIVERY_WORK: usize = 64;
 /// Most audiences that are kept, and the longest name among them.
@@ -228,6 +230,9 @@ pub struct Router {
     congestion: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
     messages: BTreeMap<NodeId, Vec<u8>>,
+    /// Messages that were published before this node was a member, and the number of those that did not fit.
+    early: Vec<u8>,
+    dropped_count: u64,
     changes: Vec<(NodeId, PeerMessage)>,
     /// The last batch of changes for each node that wants them, and when the next is due.
     streams: BTreeMap<NodeId, (Position, Instant)>,
@@ -265,6 +270,8 @@ impl Router {
             congestion: 1,
             link_reserves: BTreeMap::new(),
             messages: BTreeMap::new(),
+            early: Vec::new(),
+            dropped_count: 0,
             changes: Vec::new(),
             streams: BTreeMap::new(),
             beginnings: BTreeMap::new(),
@@ -311,11 +318,42 @@ impl Router {
         payload: &[u8],
     ) -> usize {
         let audience = self.send_here(publisher, kind, channel, payload);
-        for node in &audience.nodes {
-            Entry::Message { kind, channel, payload }.push(self.messages.entry(*node).or_default());
-            self.effort.add(payload.len());
+        let entry = Entry::Message { kind, channel, payload };
+        if !audience.is_joining {
+            self.send_early();
+            self.send_to_peers(&audience, entry, payload.len());
+        } else if self.early.len() + payload.len() <= EARLY_BYTES_MAX {
+            entry.push(&mut self.early);
+        } else {
+            self.dropped_count += 1;
         }
         audience.count
+    }
+
+    fn send_to_peers(&mut self, audience: &Audience, entry: Entry<'_>, bytes: usize) {
+        for node in &audience.nodes {
+            entry.push(self.messages.entry(*node).or_default());
+            self.effort.add(bytes);
+        }
+    }
+
+    /// Sends the messages that were published before this node was a member, if it is one now.
+    #[inline]
+    fn send_early(&mut self) {
+        if self.early.is_empty() || !self.directory().is_member() {
+            return;
+        }
+        for entry in Entry::all(&std::mem::take(&mut self.early)) {
+            if let Entry::Message { kind, channel, payload } = entry {
+                let audience = self.audience(kind, channel);
+                self.send_to_peers(&audience, entry, payload.len());
+            }
+        }
+    }
+
+    /// The number of messages for other nodes that were dropped since the last call, before this node was a member.
+    pub fn take_dropped_count(&mut self) -> u64 {
+        std::mem::take(&mut self.dropped_count)
     }
 
     /// Sends the messages of a transaction.
@@ -427,6 +465,7 @@ impl Router {
 
     /// Takes the keys that have changed or expired on this core.
     pub fn collect(&mut self, now: Now) {
+        self.send_early();
         let written = self.changed.take(now.wall);
         if !written.is_empty() {
             self.invalidate(Some(&written));

@@ -67,10 +67,9 @@ fn interests_arrive_despite_losses_and_restarts() {
                 match message {
                     _ if is_rough && rng.u8(..4) == 0 => {}
                     PeerMessage::Interest(position, topics) => {
-                        flying.push((
-                            1 - to,
-                            announcer.on_interest(now, directory, id_of(1 - to), position, topics),
-                        ));
+                        let answer =
+                            announcer.on_interest(now, directory, id_of(1 - to), position, topics);
+                        flying.extend(answer.map(|answer| (1 - to, answer)));
                     }
                     PeerMessage::Taken(position, is_taken) => {
                         announcer.on_taken(now, id_of(1 - to), position, is_taken);
@@ -87,7 +86,7 @@ fn interests_arrive_despite_losses_and_restarts() {
                     2..20 => node.toggle(rng.u8(..8)),
                     _ => {}
                 }
-                node.announcer.turn(now, &node.directory, &alive, |_, message| {
+                node.announcer.turn(now, &node.directory, Some(&alive), |_, message| {
                     flying.push((1 - at, message.clone()));
                     true
                 });
@@ -108,9 +107,67 @@ fn interests_arrive_despite_losses_and_restarts() {
 fn subscription_waits_only_for_reachable_peers() {
     let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
     node.toggle(0);
-    assert!(!node.announcer.turn(Instant::ZERO, &node.directory, &alive, |_, _| true));
+    assert!(!node.announcer.turn(Instant::ZERO, &node.directory, Some(&alive), |_, _| true));
     let later = Instant::ZERO + Duration::from_secs(1);
-    assert!(node.announcer.turn(later, &node.directory, &alive, |_, _| false));
+    assert!(node.announcer.turn(later, &node.directory, Some(&alive), |_, _| false));
+}
+
+/// The peer has more topics than one update takes.
+#[test]
+fn unknown_peer_gets_every_message() {
+    let (mut node, mut peer, now) = (Node::new(1), Node::new(2), Instant::ZERO);
+    for number in 0..8 {
+        peer.directory.add(
+            &Topic { kind: TopicKind::Shard, name: vec![number; 60_000] },
+            Subscriber::Client(0),
+        );
+    }
+    let members = |id| BTreeSet::from([NodeId(id)]);
+    let early = node.announcer.on_interest(
+        now,
+        &node.directory,
+        NodeId(2),
+        Position { series: 1, number: 1 },
+        Vec::new(),
+    );
+    assert_eq!(early, None, "a node confirms nothing to a peer that it does not send to");
+    node.announcer.turn(now, &node.directory, Some(&members(2)), |_, _| true);
+    for _ in 0..2 {
+        assert_eq!(node.wanted_by_peer().len(), 8);
+        let mut answer = None;
+        peer.announcer.turn(now, &peer.directory, Some(&members(1)), |_, message| {
+            let PeerMessage::Interest(position, topics) = message.clone() else {
+                panic!("{message:?}")
+            };
+            answer = node.announcer.on_interest(now, &node.directory, NodeId(2), position, topics);
+            true
+        });
+        let Some(PeerMessage::Taken(position, true)) = answer else { panic!("{answer:?}") };
+        peer.announcer.on_taken(now, NodeId(1), position, true);
+    }
+    assert!(node.wanted_by_peer().is_empty());
+}
+
+#[test]
+fn messages_wait_until_the_node_joins() {
+    let directory = Arc::new(Directory::of_cluster());
+    let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
+    let effort = Effort::new(Rc::new(crate::clock::ManualClock::default()));
+    let mut router = Router::new(0, &[Arc::default()], changed, effort, 1);
+    router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"1");
+    assert_eq!(router.poll_peer(), None);
+    Announcer::new(1).turn(
+        Instant::ZERO,
+        &directory,
+        Some(&BTreeSet::from([NodeId(2)])),
+        |_, _| true,
+    );
+    router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"2");
+    let Some((NodeId(2), PeerMessage::Messages(entries))) = router.poll_peer() else {
+        panic!("nothing is sent")
+    };
+    let message = |payload| Entry::Message { kind: TopicKind::Channel, channel: b"c", payload };
+    assert!(Entry::all(&entries).eq([message(b"1"), message(b"2")]));
 }
 
 #[test]
