@@ -3,16 +3,23 @@
 /// Room behind a long request for the beginning of the next one, which may arrive with its end.
 const SLACK_BYTES: usize = 64 << 10;
 
+/// mimalloc keeps separate pages, of up to 4 MiB, for each size class up to this size.
+const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
+
 /// Appends to a request that will have `announced_len` bytes at least.
 ///
 /// Each growth copies all that has arrived. Doubling would copy a long request once or twice over, so the room grows
-/// fourfold, in steps that end at its length. A client gets no more than that for announcing much.
+/// fourfold, in steps that end at its length. A client gets no more than that for announcing much. The first steps are
+/// powers of four, so that requests of all lengths share few size classes of the allocator.
 pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
-    if len > input.capacity() && announced_len > len.max(SLACK_BYTES) {
-        let mut room = announced_len + SLACK_BYTES;
-        while room / 4 >= len {
-            room /= 4;
+    if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
+        let mut room = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
+        if room > SIZE_CLASS_BYTES_MAX {
+            room = announced_len.max(len) + SLACK_BYTES;
+            while room / 4 >= len.max(SIZE_CLASS_BYTES_MAX + 1) {
+                room /= 4;
+            }
         }
         input.reserve(room - input.len());
     }
@@ -43,7 +50,7 @@ mod tests {
             let (before, room) = (input.len(), input.capacity());
             append(&mut input, &CHUNK, announced_len(before));
             copied += if input.capacity() == room { 0 } else { before };
-            assert!(input.capacity() <= 4 * input.len() + 3, "room follows what has arrived");
+            assert!(input.capacity() <= 8 * input.len(), "room follows what has arrived");
             input = rest_of(input, 0);
         }
         copied

@@ -20,6 +20,10 @@ use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 /// The most that the values may have together which a transaction asks the disk for at a time.
 const LACKED_BYTES_MAX: usize = 256 << 20;
 
+/// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing value would leave resident
+/// pages behind in every size class of the allocator.
+const SCRATCH_BYTES_MAX: usize = 4 << 20;
+
 /// The operations of commands. Keys come with their tokens, which were needed to find the shard.
 #[doc(hidden)] // For drivers: no part of the embedded API.
 impl Shard {
@@ -306,11 +310,11 @@ impl Shard {
         Version { timestamp: self.clock.latest(), node: NodeId(0) }
     }
 
-    /// Keeps the buffer for the next use, unless it has grown large.
+    /// Keeps the buffer for the next use. One that has grown large is replaced by one of a fixed size, of which only the
+    /// pages that are used become resident.
     pub(super) fn keep_scratch(&mut self, scratch: Vec<u8>) {
-        if scratch.capacity() <= 128 << 10 {
-            self.scratch = scratch;
-        }
+        let is_kept = scratch.capacity() <= 128 << 10 || scratch.capacity() == SCRATCH_BYTES_MAX;
+        self.scratch = if is_kept { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
     }
 
     pub(crate) const fn effort(&self) -> &Effort {
