@@ -8,9 +8,21 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Interval at which freed memory is given back.
 const INTERVAL: Duration = Duration::from_millis(400);
 
+/// Up to this memory limit per core, the process does not use transparent huge pages.
+const SMALL_LIMIT_BYTES: u64 = 128 << 20;
+
 // SAFETY: this is the declaration in `mimalloc.h`, and any thread may call the function at any time.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+}
+
+/// Disables transparent huge pages under a small memory limit. They make the unused parts of mimalloc's pages resident,
+/// about 10 MiB per core, which only a larger limit absorbs.
+pub(crate) fn fit_limit(max_memory: Option<u64>, core_count: usize) {
+    let is_small = max_memory.is_some_and(|bytes| bytes <= SMALL_LIMIT_BYTES * core_count as u64);
+    if is_small && let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::warn!(%error, "cannot disable transparent huge pages: the resident set may be larger");
+    }
 }
 
 /// Gives freed memory back. By itself mimalloc does so only when it is asked for more, which an idle node never does.

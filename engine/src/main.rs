@@ -290,11 +290,12 @@ fn run(
             return Err(format!("signals cannot be handled: {error}"));
         }
     }
-    let storage = config.storage.clone();
+    let (storage, max_memory) = (config.storage.clone(), config.max_memory);
     let engine = match Engine::builder().config(config).open() {
         Ok(engine) => engine,
         Err(error) => return Err(error.to_string()),
     };
+    allocator::fit_limit(max_memory, engine.core_count());
     let retention = Registry::new().retention(&storage);
     if retention.is_ok_and(|retention| retention != Retention::Disk) {
         tracing::warn!("storage is {storage}: all keys are gone when this process ends");
