@@ -47,7 +47,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
         NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
         NotRestored::Malformed => Failure::text("ERR Bad data format"),
         NotRestored::Other(name) => Failure::text(format!(
-            "ERR Bad data format: a {name}, and GridKV keeps strings and hashes"
+            "ERR Bad data format: unsupported type {name}; GridKV stores strings and hashes"
         )),
     })?;
     match value_type {

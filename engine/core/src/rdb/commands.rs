@@ -9,8 +9,8 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use super::{STRING_BYTES_MAX, invalid};
 
-/// Largest number of words of a command.
-const WORD_COUNT_MAX: u64 = 1 << 20;
+/// Largest number of words of a command, as in Redis. Memory is allocated only for words that the file contains.
+const WORD_COUNT_MAX: u64 = (1 << 31) - 1;
 /// Longest line with a length.
 const LINE_BYTES_MAX: u64 = 1 << 10;
 
@@ -52,6 +52,9 @@ impl<R: BufRead> Commands<R> {
         (&mut self.input).take(len + 2).read_to_end(&mut word)?;
         if (word.len() as u64) < len + 2 {
             return Err(ErrorKind::UnexpectedEof.into());
+        }
+        if !word.ends_with(b"\r\n") {
+            return Err(invalid("an argument does not match its length"));
         }
         word.truncate(word.len() - 2);
         Ok(word)
@@ -107,6 +110,12 @@ mod tests {
             let is_cut = ends.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
             assert_eq!(is_cut, !is_whole, "cut at {len}");
         }
+    }
+
+    #[test]
+    fn wrong_argument_length_is_an_error() {
+        let mut commands = Commands::new(&b"*1\r\n$3\r\nEXEC\r\n"[..]);
+        assert_eq!(commands.next().unwrap().unwrap_err().kind(), ErrorKind::InvalidData);
     }
 
     proptest! {

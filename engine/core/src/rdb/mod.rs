@@ -6,13 +6,16 @@
 //!   VALKEY080
 //! ```
 //!
-//! Written after `rdb.h` and `rdb.c` of Redis 7.2 and the files that it makes. Redis' versions up to 13 (Redis 8) differ
-//! only in types and opcodes that are skipped here, too. Valkey 9 counts from 80, and gives type 22 and opcode 243
-//! meanings of its own. LZF is that of libLZF.
+//! Based on `rdb.h` and `rdb.c` of Redis 7.2 and on files written by Redis 8.8 and Valkey 9.1. Valkey 9 numbers its
+//! versions from 80 and assigns its own meanings to type 22 and opcode 243. LZF is that of libLZF.
+//!
+//! Both servers allocate a new type or opcode when a layout changes. Any version is therefore accepted, and reading
+//! fails at the first type or opcode that is not known.
 
 mod commands;
 mod hashes;
 mod packed;
+mod skip;
 mod writer;
 
 use std::fmt;
@@ -30,8 +33,7 @@ pub use self::writer::Writer;
 
 /// The version in the output of `DUMP`: Redis from 5.0 on accepts it, and all versions of Valkey.
 const DUMP_VERSION: u16 = 9;
-/// The latest supported versions of Redis and of Valkey. Valkey counted like Redis before.
-const REDIS_VERSION_MAX: u16 = 13;
+/// The first version of Valkey's own numbering. Valkey 8 and earlier use the numbers of Redis.
 const VALKEY_VERSION: u16 = 80;
 /// Files of earlier versions have no checksum.
 const CHECKSUM_VERSION_MIN: u16 = 5;
@@ -41,6 +43,8 @@ const TYPE_STRING: u8 = 0;
 const TYPE_HASH: u8 = 4;
 /// A hash whose fields expire, in Valkey 9. Redis has another format under this number.
 const TYPE_EXPIRING_HASH: u8 = 22;
+/// Module metadata for the next key in Redis; an unfinished slot import in Valkey.
+const OPCODE_METADATA: u8 = 0xf3;
 /// An auxiliary field with the expiries of the next hash, 8 bytes for each field. The version of files that all servers
 /// load has no other place for them.
 const FIELD_EXPIRIES: &[u8] = b"gridkv-field-expiries";
@@ -55,13 +59,25 @@ enum Dialect {
 }
 
 impl Dialect {
-    /// The dialect of a payload of `DUMP`, which only tells its version.
-    fn of(version: u16) -> Option<Self> {
-        match version {
-            0..=REDIS_VERSION_MAX => Some(Self::Redis),
-            VALKEY_VERSION => Some(Self::Valkey),
-            _ => None,
-        }
+    /// The dialect of a `DUMP` payload, which carries a version but no signature.
+    const fn of(version: u16) -> Self {
+        if version < VALKEY_VERSION { Self::Redis } else { Self::Valkey }
+    }
+
+    /// The data type that a type byte encodes, or `None` if the byte is not known.
+    const fn type_name(self, kind: u8) -> Option<&'static str> {
+        Some(match (kind, self) {
+            (TYPE_STRING, _) => "string",
+            (1 | 10 | 14 | 18, _) => "list",
+            (2 | 11 | 20, _) => "set",
+            (3 | 5 | 12 | 17, _) => "sorted set",
+            (4 | 13 | 16 | 22, _) | (23..=25, Self::Redis) => "hash",
+            (7, _) => "module value",
+            (9, _) => "zipmap hash",
+            (15 | 19 | 21, _) | (26 | 27, Self::Redis) => "stream",
+            (28, Self::Redis) => "array",
+            _ => return None,
+        })
     }
 }
 
@@ -110,7 +126,7 @@ impl<R: BufRead> Entries<R> {
     ///
     /// # Errors
     ///
-    /// When it is not a file of Redis or Valkey, or has an unknown version; and any error of `input`.
+    /// When it is not a file of Redis or Valkey, or has an impossible version; and any error of `input`.
     pub fn new(input: R) -> io::Result<Self> {
         let mut input = Counting::new(input, Dialect::Redis);
         let head: [u8; 9] = input.array()?;
@@ -122,10 +138,8 @@ impl<R: BufRead> Entries<R> {
         let version = std::str::from_utf8(digits).ok().and_then(|it| it.parse::<u16>().ok());
         let version = version.ok_or_else(|| invalid("its version is no number"))?;
         let dialect = if digits.len() == 4 { Dialect::Redis } else { Dialect::Valkey };
-        if Dialect::of(version) != Some(dialect) {
-            return Err(invalid(format!(
-                "version {version} is not known: up to {REDIS_VERSION_MAX} of Redis are, and {VALKEY_VERSION} of Valkey"
-            )));
+        if Dialect::of(version) != dialect {
+            return Err(invalid(format!("{dialect:?} has no dump version {version}")));
         }
         input.dialect = dialect;
         Ok(Self { input, version, database: 0, libraries: Vec::new(), is_over: false })
@@ -185,10 +199,17 @@ impl<R: BufRead> Entries<R> {
                     self.input.skip_lens(3)?;
                     self.input.skip_module()?;
                 }
-                0xf3 => self.input.skip_opcode_243()?,
+                OPCODE_METADATA => self.input.skip_metadata()?,
                 0xff => {
                     self.check()?;
                     return Ok(None);
+                }
+                // Its length is unknown, so nothing after it can be read.
+                kind if self.input.dialect.type_name(kind).is_none() => {
+                    let version = self.version;
+                    return Err(invalid(format!(
+                        "unsupported type or opcode {kind} in a dump of version {version}"
+                    )));
                 }
                 kind => {
                     let (database, key) = (self.database, self.input.string()?);
@@ -221,7 +242,7 @@ impl<R: BufRead> Iterator for Entries<R> {
 }
 
 /// The name of a library of functions, from the first line of its source: `#!lua name=NAME`.
-fn library_name(source: &[u8]) -> String {
+pub(crate) fn library_name(source: &[u8]) -> String {
     let first = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let text = String::from_utf8_lossy(&first[..first.len().min(256)]).into_owned();
     let name = text.split_whitespace().find_map(|word| word.strip_prefix("name="));
@@ -324,120 +345,13 @@ impl<R: BufRead> Counting<R> {
         }
     }
 
-    fn skip_strings(&mut self, count: u64) -> io::Result<()> {
-        (0..count).try_for_each(|_| self.string().map(drop))
-    }
-
-    fn skip_lens(&mut self, count: u64) -> io::Result<()> {
-        (0..count).try_for_each(|_| self.len().map(|_| ()))
-    }
-
-    /// Skips `N` bytes.
-    fn skip<const N: usize>(&mut self) -> io::Result<()> {
-        self.array::<N>().map(drop)
-    }
-
     fn value(&mut self, kind: u8) -> io::Result<Value> {
-        let name = match kind {
-            TYPE_STRING => return self.string().map(Value::String),
-            1 | 10 | 14 | 18 => "list",
-            2 | 11 | 20 => "set",
-            3 | 5 | 12 | 17 => "sorted set",
-            4 | 13 | 16 | 22..=25 => return self.hash(kind),
-            9 => "hash of Redis before 2.6",
-            15 | 19 | 21 => "stream",
-            7 => "value of a module",
-            _ => return Err(invalid(format!("a value of type {kind}"))),
-        };
-        match kind {
-            1 | 2 | 14 => {
-                let count = self.len()?;
-                self.skip_strings(count)?;
-            }
-            3 | 5 => {
-                for _ in 0..self.len()? {
-                    self.string()?;
-                    if kind == 5 { self.skip::<8>()? } else { self.skip_score()? }
-                }
-            }
-            18 => {
-                for _ in 0..self.len()? {
-                    self.len()?;
-                    self.string()?;
-                }
-            }
-            7 => {
-                self.len()?;
-                self.skip_module()?;
-            }
-            15 | 19 | 21 => self.skip_stream(kind)?,
-            // All in one string.
-            _ => self.skip_strings(1)?,
+        match self.dialect.type_name(kind) {
+            Some("string") => self.string().map(Value::String),
+            Some("hash") => self.hash(kind),
+            Some(name) => self.skip_value(kind).map(|()| Value::Other(name)),
+            None => Err(invalid(format!("unsupported type {kind}"))),
         }
-        Ok(Value::Other(name))
-    }
-
-    /// Metadata of modules for the next key; in Valkey, slots that were on their way into the node.
-    fn skip_opcode_243(&mut self) -> io::Result<()> {
-        if self.dialect == Dialect::Valkey {
-            self.skip_strings(1)?;
-            let range_count = self.len()?;
-            return self.skip_lens(range_count.saturating_mul(2));
-        }
-        for _ in 0..self.len()? {
-            self.skip::<4>()?;
-            self.skip_module()?;
-        }
-        Ok(())
-    }
-
-    /// A score as text, or one of three codes without text.
-    fn skip_score(&mut self) -> io::Result<()> {
-        match self.byte()? {
-            253..=255 => Ok(()),
-            len => self.bytes(u64::from(len)).map(drop),
-        }
-    }
-
-    fn skip_module(&mut self) -> io::Result<()> {
-        loop {
-            match self.len()? {
-                0 => return Ok(()),
-                1 | 2 => self.skip_lens(1)?,
-                3 => self.skip::<4>()?,
-                4 => self.skip::<8>()?,
-                5 => self.skip_strings(1)?,
-                other => return Err(invalid(format!("a module's value of type {other}"))),
-            }
-        }
-    }
-
-    fn skip_stream(&mut self, kind: u8) -> io::Result<()> {
-        let list_count = self.len()?;
-        self.skip_strings(list_count.saturating_mul(2))?;
-        // Its length and last entry; then the first entry, the last deleted one and the number of added
-        // ones.
-        self.skip_lens(if kind == 15 { 3 } else { 8 })?;
-        for _ in 0..self.len()? {
-            self.string()?;
-            self.skip_lens(if kind == 15 { 2 } else { 3 })?;
-            for _ in 0..self.len()? {
-                self.skip::<24>()?;
-                self.len()?;
-            }
-            for _ in 0..self.len()? {
-                self.string()?;
-                if kind == 21 {
-                    self.skip::<16>()?;
-                } else {
-                    self.skip::<8>()?;
-                }
-                for _ in 0..self.len()? {
-                    self.skip::<16>()?;
-                }
-            }
-        }
-        Ok(())
     }
 }
 
@@ -493,7 +407,7 @@ pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
 /// The reason why a payload cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotRestored {
-    /// Its version is unknown, or its checksum is wrong.
+    /// It is truncated, or its checksum is wrong.
     Damaged,
     /// The checksum is correct, but the bytes are not a valid value.
     Malformed,
@@ -515,15 +429,19 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
     let Some((mut value, version)) = body.split_last_chunk::<2>() else {
         return Err(NotRestored::Damaged);
     };
-    let Some(dialect) = Dialect::of(u16::from_le_bytes(*version)) else {
-        return Err(NotRestored::Damaged);
-    };
+    let dialect = Dialect::of(u16::from_le_bytes(*version));
     if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
         return Err(NotRestored::Damaged);
     }
     let mut input = Counting::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
-    let read = input.byte().and_then(|kind| input.value(kind));
+    let read = input.byte().and_then(|mut kind| {
+        if kind == OPCODE_METADATA && dialect == Dialect::Redis {
+            input.skip_metadata()?;
+            kind = input.byte()?;
+        }
+        input.value(kind)
+    });
     let refused = |error: io::Error| match error.kind() {
         ErrorKind::FileTooLarge => NotRestored::TooLong,
         _ => NotRestored::Malformed,
@@ -560,17 +478,40 @@ mod tests {
         assert_eq!(restore(b"short", 9), Err(NotRestored::Damaged));
     }
 
-    /// Valkey 9 counts its versions from 80, and writes strings as before.
     #[test]
-    fn payload_of_valkey_9_is_restored() {
-        let sealed = |version: u16| {
-            let mut payload = b"\x00\x05hello".to_vec();
-            payload.extend(version.to_le_bytes());
+    fn payload_of_any_version_needs_known_type() {
+        let restored = |value: &[u8], version: u16| {
+            let mut payload = [value, &version.to_le_bytes()].concat();
             payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
-            payload
+            restore(&payload, 9)
         };
-        assert_eq!(restore(&sealed(80), 9), Ok((ValueType::String, b"hello".to_vec())));
-        assert_eq!(restore(&sealed(79), 9), Err(NotRestored::Damaged));
+        let hello = Ok((ValueType::String, b"hello".to_vec()));
+        for version in [14, 15, 80, 81] {
+            assert_eq!(restored(b"\x00\x05hello", version), hello);
+            assert_eq!(restored(b"\x40\x05hello", version), Err(NotRestored::Malformed));
+        }
+        assert_eq!(restored(b"\xf3\x01spec\x02\x05\x00\x00\x05hello", 14), hello);
+    }
+
+    #[test]
+    fn newer_file_fails_at_an_unknown_type() {
+        let string = b"\x00\x01k\x01v";
+        for (head, unknown) in [(b"REDIS0015", 29), (b"REDIS0015", 242), (b"VALKEY081", 23)] {
+            assert_eq!(keys(&file(head, string)), Ok(vec!["k true".to_owned()]));
+            let error = keys(&file(head, &[string, &[unknown, 0x3f][..]].concat())).unwrap_err();
+            assert!(error.contains(&format!("unsupported type or opcode {unknown} ")), "{error}");
+        }
+    }
+
+    /// Redis 8.6 writes type 26. The other layouts are in the files of `tests/tests/serving/data`.
+    #[test]
+    fn stream_with_producers_is_skipped() {
+        let empty_stream = [&b"\x1a\x01s"[..], &[0; 9]].concat();
+        let group = b"\x01\x01g\x00\x00\x00\x00\x00";
+        let producers = b"\x09\x09\x01\x01p\x01\x01i\x05\x00\x01\x00";
+        let items = [&empty_stream[..], group, producers, b"\x00\x01k\x01v"].concat();
+        let expected = Ok(vec!["s false".to_owned(), "k true".to_owned()]);
+        assert_eq!(keys(&file(b"REDIS0013", &items)), expected);
     }
 
     /// The items of a file of this kind: `VALKEY080`, then everything up to the checksum.
@@ -602,7 +543,7 @@ mod tests {
         let expected = Ok(vec!["h false".to_owned(), "k true".to_owned()]);
         assert_eq!(keys(&file(b"VALKEY080", &valkey)), expected);
         assert_eq!(keys(&file(b"REDIS0013", &redis)), expected);
-        for head in [b"VALKEY081", b"VALKEY011", b"REDIS0080", b"REDIS00x1", b"SOMETHING"] {
+        for head in [b"VALKEY011", b"REDIS0080", b"REDIS00x1", b"SOMETHING"] {
             assert!(keys(&file(head, string)).is_err());
         }
     }

@@ -1,0 +1,147 @@
+//! Skips the values of data types that GridKV does not store. A dump has no length prefix for a value, so the whole
+//! structure has to be parsed to find the next key.
+//!
+//! | type | layout (`n` is a length, `s` a string, `[..]` a counted list, a number is that many bytes) |
+//! |---|---|
+//! | 1, 2, 14 | `[s]` |
+//! | 3, 5 | `[s score]`; the score is text in type 3 and 8 bytes in type 5 |
+//! | 18 | `[n s]` |
+//! | 7 | `n`, then tagged module values up to tag 0 |
+//! | 15, 19, 21, 26, 27 | entries `[s s]`, counters, `[group]`; from 26 on also the idempotent producers |
+//! | 28 | count, flag, the insert position if the flag is set; for each element index, tag and `s` or 8 |
+//! | others | `s` |
+
+use std::io::{self, BufRead};
+
+use super::{Counting, Dialect, invalid};
+
+const STREAM_WITH_COUNTERS: u8 = 19;
+const STREAM_WITH_ACTIVE_TIME: u8 = 21;
+const STREAM_WITH_PRODUCERS: u8 = 26;
+const STREAM_WITH_NACKS: u8 = 27;
+
+impl<R: BufRead> Counting<R> {
+    pub(super) fn skip_strings(&mut self, count: u64) -> io::Result<()> {
+        (0..count).try_for_each(|_| self.string().map(drop))
+    }
+
+    pub(super) fn skip_lens(&mut self, count: u64) -> io::Result<()> {
+        (0..count).try_for_each(|_| self.len().map(drop))
+    }
+
+    /// Skips `N` bytes.
+    pub(super) fn skip<const N: usize>(&mut self) -> io::Result<()> {
+        self.array::<N>().map(drop)
+    }
+
+    /// Reads a count, and calls `skip` that many times. Each call consumes input, so the input bounds the cost.
+    fn skip_list(&mut self, mut skip: impl FnMut(&mut Self) -> io::Result<()>) -> io::Result<()> {
+        (0..self.len()?).try_for_each(|_| skip(self))
+    }
+
+    /// Skips a value whose type is known, and is neither a string nor a supported hash.
+    pub(super) fn skip_value(&mut self, kind: u8) -> io::Result<()> {
+        match kind {
+            1 | 2 | 14 => self.skip_list(|input| input.skip_strings(1)),
+            3 | 5 => self.skip_list(|input| {
+                input.skip_strings(1)?;
+                if kind == 5 { input.skip::<8>() } else { input.skip_score() }
+            }),
+            18 => self.skip_list(|input| {
+                input.skip_lens(1)?;
+                input.skip_strings(1)
+            }),
+            7 => {
+                self.skip_lens(1)?;
+                self.skip_module()
+            }
+            15 | 19 | 21 | 26 | 27 => self.skip_stream(kind),
+            28 => self.skip_array(),
+            _ => self.skip_strings(1),
+        }
+    }
+
+    /// Skips what follows [`super::OPCODE_METADATA`].
+    pub(super) fn skip_metadata(&mut self) -> io::Result<()> {
+        if self.dialect == Dialect::Valkey {
+            self.skip_strings(1)?;
+            return self.skip_list(|input| input.skip_lens(2));
+        }
+        self.skip_list(|input| {
+            input.skip::<4>()?;
+            input.skip_module()
+        })
+    }
+
+    /// A score as text, or one of three codes without text.
+    fn skip_score(&mut self) -> io::Result<()> {
+        match self.byte()? {
+            253..=255 => Ok(()),
+            len => self.bytes(u64::from(len)).map(drop),
+        }
+    }
+
+    pub(super) fn skip_module(&mut self) -> io::Result<()> {
+        loop {
+            match self.len()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip_lens(1)?,
+                3 => self.skip::<4>()?,
+                4 => self.skip::<8>()?,
+                5 => self.skip_strings(1)?,
+                other => return Err(invalid(format!("unsupported module value tag {other}"))),
+            }
+        }
+    }
+
+    fn skip_stream(&mut self, kind: u8) -> io::Result<()> {
+        self.skip_list(|input| input.skip_strings(2))?;
+        // The length and the last ID; then the first ID, the last deleted ID and the number of entries added.
+        self.skip_lens(if kind < STREAM_WITH_COUNTERS { 3 } else { 8 })?;
+        self.skip_list(|input| input.skip_consumer_group(kind))?;
+        if kind < STREAM_WITH_PRODUCERS {
+            return Ok(());
+        }
+        // Two settings; each producer with its idempotency IDs and their entry IDs; two counters.
+        self.skip_lens(2)?;
+        self.skip_list(|input| {
+            input.skip_strings(1)?;
+            input.skip_list(|input| {
+                input.skip_strings(1)?;
+                input.skip_lens(2)
+            })
+        })?;
+        self.skip_lens(2)
+    }
+
+    fn skip_consumer_group(&mut self, kind: u8) -> io::Result<()> {
+        self.skip_strings(1)?;
+        self.skip_lens(if kind < STREAM_WITH_COUNTERS { 2 } else { 3 })?;
+        // Pending entries: ID, delivery time and delivery count.
+        self.skip_list(|input| {
+            input.skip::<24>()?;
+            input.skip_lens(1)
+        })?;
+        // Consumers: name, one or two times, and pending IDs.
+        self.skip_list(|input| {
+            input.skip_strings(1)?;
+            if kind < STREAM_WITH_ACTIVE_TIME { input.skip::<8>() } else { input.skip::<16>() }?;
+            input.skip_list(Self::skip::<16>)
+        })?;
+        if kind < STREAM_WITH_NACKS { Ok(()) } else { self.skip_list(Self::skip::<16>) }
+    }
+
+    fn skip_array(&mut self) -> io::Result<()> {
+        let (count, has_insert_position) = (self.len()?, self.len()? != 0);
+        self.skip_lens(has_insert_position.into())?;
+        for _ in 0..count {
+            self.skip_lens(1)?;
+            match self.len()? {
+                0 | 3 => self.skip_strings(1)?,
+                1 | 2 => self.skip::<8>()?,
+                other => return Err(invalid(format!("unsupported array element tag {other}"))),
+            }
+        }
+        Ok(())
+    }
+}
