@@ -17,7 +17,7 @@
 //! - [`transaction`]: several keys as one; [`walk`]: all keys, step by step
 //! - [`pubsub`]: messages for subscribers, and invalidations for near caches
 //! - [`replication`]: one core's part in a cluster
-//! - [`resp`]: the protocol of clients; [`replies`]: the order of one client's replies; [`rdb`]: Redis' files
+//! - [`resp`]: the protocol of clients; [`replies`]: the order of one client's replies; [`rdb`], [`aof`]: Redis' files
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -28,6 +28,8 @@
 pub mod account;
 #[cfg(feature = "commands")]
 pub mod acl;
+#[cfg(feature = "commands")]
+pub mod aof;
 pub mod clock;
 pub mod commands;
 mod commit_queue;

@@ -3,7 +3,7 @@
 use super::table::all;
 
 /// What they are about, with their names.
-const FAMILIES: [(&str, &str); 6] = [
+const FAMILIES: [(&str, &str); 8] = [
     (
         "lists",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
@@ -23,15 +23,24 @@ const FAMILIES: [(&str, &str); 6] = [
     ),
     (
         "streams",
-        "XACK XACKDEL XADD XAUTOCLAIM XCLAIM XDEL XDELEX XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP XREVRANGE \
-         XSETID XTRIM",
+        "XACK XACKDEL XADD XAUTOCLAIM XCFGSET XCLAIM XDEL XDELEX XGROUP XIDMPRECORD XINFO XLEN XNACK XPENDING XRANGE \
+         XREAD XREADGROUP XREVRANGE XSETID XTRIM",
     ),
     (
-        "places",
+        "geospatial indexes",
         "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH \
          GEOSEARCHSTORE",
     ),
-    ("estimates of counts", "PFADD PFCOUNT PFMERGE"),
+    ("HyperLogLogs", "PFADD PFCOUNT PFDEBUG PFMERGE"),
+    (
+        "arrays",
+        "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET ARMSET ARNEXT AROP \
+         ARRING ARSCAN ARSEEK ARSET",
+    ),
+    (
+        "vector sets",
+        "VADD VCARD VDIM VEMB VGETATTR VINFO VISMEMBER VLINKS VRANDMEMBER VRANGE VREM VSETATTR VSIM",
+    ),
 ];
 
 /// What a command is about that Redis has and this store does not keep.
@@ -42,8 +51,7 @@ pub fn family_of(name: &str) -> Option<&'static str> {
 
 /// The other commands and categories that only Redis 8 or Valkey 9 have.
 const OTHERS: &str = "\
-    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
-    arring arscan arseek arset bgrewriteaof client|capa client|import-source \
+    bgrewriteaof client|capa client|import-source \
     cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
     cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
     cluster|flushslots cluster|forget cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots \
@@ -51,13 +59,18 @@ const OTHERS: &str = "\
     cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots failover fcall \
     fcall_ro function|delete function|dump function|kill function|load function|restore function|stats hotkeys \
     latency|graph lolwut memory|doctor memory|malloc-stats memory|purge memory|stats migrate module|load module|loadex \
-    module|unload monitor move pfdebug pfselftest psync replicaof restore-asking role script|debug script|kill \
-    script|show slaveof sort sort_ro swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember \
-    vrange vrem vsetattr vsim xcfgset xidmprecord xnack @array @bloom @cms @cuckoo @geo @hyperloglog @json @list \
+    module|unload monitor move pfselftest psync replicaof restore-asking role script|debug script|kill \
+    script|show slaveof sort sort_ro swapdb trimslots \
+    @array @bloom @cms @cuckoo @geo @hyperloglog @json @list \
     @search @set @sortedset @stream @tdigest @timeseries @topk";
 
 /// The words before the dot in the commands of the modules that come with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
+
+/// Whether a command belongs to one of the modules that come with Redis 8. `name` is in lower case.
+pub(crate) fn is_of_bundled_module(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
+}
 
 /// True when a rule of a user names a command or a category that only Redis or Valkey have. `name` is in lower case.
 pub(crate) fn is_foreign(name: &str) -> bool {
@@ -65,7 +78,7 @@ pub(crate) fn is_foreign(name: &str) -> bool {
     let is_word = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
     let is_known = family_of(outer).is_some()
         || OTHERS.split(' ').any(|it| it == name || it == outer)
-        || name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
+        || is_of_bundled_module(name)
         || (inner == "help" && all().iter().any(|it| it.name == outer));
     is_word && is_known
 }

@@ -14,6 +14,13 @@ use super::Arguments;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnbalancedQuotes;
 
+/// The words of a line, or `None` if its quotes are unbalanced. The line must be shorter than 2 GiB.
+pub(crate) fn words_of_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut arguments = Arguments::new();
+    split_words(line, &mut arguments).ok()?;
+    Some(arguments.iter(line).map(<[u8]>::to_vec).collect())
+}
+
 /// Adds the words of `line`, which begins the input, to `arguments`.
 pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), UnbalancedQuotes> {
     let mut position = 0;

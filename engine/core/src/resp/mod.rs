@@ -18,7 +18,7 @@
 #[cfg(test)]
 mod fuzz;
 mod header;
-mod inline;
+pub(crate) mod inline;
 
 pub mod arguments;
 pub mod client;

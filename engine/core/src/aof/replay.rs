@@ -1,0 +1,498 @@
+//! The state of all databases while a log is replayed.
+//!
+//! Values live in one shard under numeric identifiers, and each database maps its keys to those. Renaming a key or
+//! swapping databases therefore moves no value, and keys longer than GridKV allows can still be followed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::{Slot, TokenKey, ValueType, WallTime};
+use gridkv_storage::{Durability, Storage};
+
+use super::canonical::{Words, canonicalize, keeps_expiry, remove_conditions};
+use super::operation::{Operation, Transfer, restored_type};
+use crate::account::Effort;
+use crate::clock::ManualClock;
+use crate::commands::failure::Failure;
+use crate::commands::scope::{TransactionScope, run_request};
+use crate::commands::{Command, Run, integer, is_word, text};
+use crate::error::Error;
+use crate::rdb::{Entry, Value, library_name};
+use crate::resp::Protocol;
+use crate::shard::{Shard, ShardOptions};
+
+/// The keys that the log names do not fit into the store of the [`Replay`]. The replay cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the keys that the log names do not fit into memory")]
+pub struct OutOfMemory;
+
+type Result<T = ()> = std::result::Result<T, OutOfMemory>;
+
+/// A key as it is after the last command. Its expiry may have passed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveredKey {
+    /// The number of its database.
+    pub database: u64,
+    /// The key.
+    pub key: Vec<u8>,
+    /// Its value, or the reason why that cannot be reproduced.
+    pub value: std::result::Result<Value, String>,
+    /// In milliseconds since 1970; `None` if it does not expire or the time is unknown.
+    pub expires_at: Option<u64>,
+}
+
+/// The key of a value in the shard.
+type ValueId = [u8; 8];
+
+#[derive(Clone, Debug)]
+enum State {
+    Exact(ValueId),
+    Skipped(Reason, Expiry),
+}
+
+#[derive(Clone, Debug)]
+enum Reason {
+    /// The key has this type, or is absent because its last element was removed.
+    OtherType(&'static str),
+    /// The key may be a string or a hash, with an unknown value.
+    Inexact(String),
+}
+
+impl Reason {
+    /// For a value that the dump reader has skipped. If that is a hash, later hash commands build on unknown fields.
+    fn of_dump(kind: &'static str) -> Self {
+        if kind.contains("hash") { Self::Inexact(kind.to_owned()) } else { Self::OtherType(kind) }
+    }
+}
+
+/// The expiry of a skipped key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Expiry {
+    Never,
+    At(u64),
+    Unknown,
+}
+
+/// A key after its slot, so that the keys of a slot are adjacent.
+type SlotKey = (u16, Vec<u8>);
+
+fn slot_key(key: &[u8]) -> SlotKey {
+    (Slot::of(key).number(), key.to_vec())
+}
+
+#[derive(Debug, Default)]
+struct Database {
+    keys: BTreeMap<SlotKey, State>,
+    /// The database of the dump whose untouched keys are here; `None` after a flush.
+    origin: Option<u64>,
+}
+
+/// Replays the commands of a log on the keys of its dump.
+///
+/// Call [`Replay::load`] for each key of the dump that is among the [`TouchedKeys`](super::TouchedKeys), then
+/// [`Replay::apply`] for each command, then [`Replay::finish`].
+#[derive(Debug)]
+pub struct Replay {
+    shard: Shard,
+    now: WallTime,
+    databases: BTreeMap<u64, Database>,
+    selected: u64,
+    is_dump_flushed: bool,
+    /// For each slot, whether it was flushed from all databases.
+    is_slot_flushed: Vec<bool>,
+    last_id: u64,
+    libraries: BTreeSet<String>,
+    opaque_commands: BTreeMap<String, u64>,
+}
+
+impl Replay {
+    /// `store` must be an empty in-memory store for all tokens of `token_key`, without eviction. A key whose value
+    /// grows beyond `value_bytes_max` is skipped. Relative expiries count from `now`. `libraries` are the names of the
+    /// function libraries in the dump.
+    #[must_use]
+    pub fn new(
+        store: Box<dyn Storage>,
+        token_key: TokenKey,
+        value_bytes_max: usize,
+        now: WallTime,
+        libraries: &[String],
+    ) -> Self {
+        let options = ShardOptions {
+            token_key,
+            durability: Durability::Commit,
+            value_bytes_max,
+            longest_value: Arc::default(),
+            changed: Rc::default(),
+        };
+        Self {
+            // Its clock stays at the epoch, so nothing expires.
+            shard: Shard::new(0, 1, store, options, Effort::new(Rc::new(ManualClock::default()))),
+            now,
+            databases: BTreeMap::new(),
+            selected: 0,
+            is_dump_flushed: false,
+            is_slot_flushed: vec![false; SLOT_COUNT.into()],
+            last_id: 0,
+            libraries: libraries.iter().cloned().collect(),
+            opaque_commands: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a key of the dump.
+    ///
+    /// # Errors
+    ///
+    /// [`OutOfMemory`].
+    pub fn load(&mut self, Entry { database, key, value, expires_at }: Entry) -> Result {
+        let state = match value {
+            Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
+            Value::Hash(value) => self.store(ValueType::Hash, &value, expires_at)?,
+            Value::Other(kind) => {
+                State::Skipped(Reason::of_dump(kind), expires_at.map_or(Expiry::Never, Expiry::At))
+            }
+        };
+        self.put(database, &key, state);
+        Ok(())
+    }
+
+    /// Starts the next file of a multi-part log, which begins in database 0.
+    pub const fn begin_file(&mut self) {
+        self.selected = 0;
+    }
+
+    /// Applies a logged command. It costs as much as on a node with in-memory storage, plus `O(log n)` for each key.
+    ///
+    /// # Errors
+    ///
+    /// [`OutOfMemory`]. A command that fails for another reason makes its keys skipped.
+    pub fn apply(&mut self, mut words: Vec<Vec<u8>>) -> Result {
+        canonicalize(&mut words, self.now);
+        match Operation::of(&words) {
+            Operation::None => {}
+            Operation::Select(database) => self.selected = database,
+            Operation::FlushAll => {
+                self.is_dump_flushed = true;
+                std::mem::take(&mut self.databases)
+                    .into_values()
+                    .for_each(|it| self.release_all(it));
+            }
+            Operation::FlushDatabase => {
+                let flushed = std::mem::take(self.database(self.selected));
+                self.release_all(flushed);
+            }
+            Operation::FlushSlots(ranges) => ranges.into_iter().for_each(|it| self.flush_slots(it)),
+            Operation::SwapDatabases(one, other) if one == other => {}
+            Operation::SwapDatabases(one, other) => {
+                let first = std::mem::take(self.database(one));
+                *self.database(one) = std::mem::replace(self.database(other), first);
+            }
+            Operation::Transfer(transfer) => self.transfer(&transfer, &words)?,
+            // Atomicity is of no concern here, and one oversized value must not affect the other keys.
+            Operation::Execute(command, keys) if matches!(command.run, Run::Each(_)) => {
+                for at in keys {
+                    let part = words[at..].iter().take(command.keys.step);
+                    self.execute(command, words[..1].iter().chain(part).cloned().collect(), &[1])?;
+                }
+            }
+            Operation::Execute(command, keys) => self.execute(command, words, &keys)?,
+            Operation::WriteOtherType(kind, keys) => {
+                keys.iter().for_each(|at| self.skip_modified(&words[*at], Reason::OtherType(kind)));
+            }
+            Operation::WriteHyperLogLog(key) => {
+                let reason = Reason::Inexact("changed by a HyperLogLog command".to_owned());
+                self.skip_modified(&words[key], reason);
+            }
+            Operation::Opaque { mut keys, possible_keys } => {
+                let name = text(&words[0][..words[0].len().min(64)]).to_uppercase();
+                keys.extend(possible_keys.iter().filter(|at| self.state(&words[**at]).is_some()));
+                let reason = format!("may be changed by {name}, which cannot be replayed");
+                keys.iter().for_each(|at| self.skip_inexact(&words[*at], &reason));
+                *self.opaque_commands.entry(name).or_default() += 1;
+            }
+            Operation::Function => self.follow_libraries(&words[1..]),
+        }
+        Ok(())
+    }
+
+    /// Ends the replay.
+    #[must_use]
+    pub fn finish(self) -> Recovered {
+        let origins = self.databases.iter().filter_map(|(number, it)| Some((it.origin?, *number)));
+        Recovered { destinations: origins.collect(), replay: self }
+    }
+
+    fn database(&mut self, number: u64) -> &mut Database {
+        let origin = (!self.is_dump_flushed).then_some(number);
+        self.databases.entry(number).or_insert_with(|| Database { origin, ..Database::default() })
+    }
+
+    fn state(&self, key: &[u8]) -> Option<&State> {
+        self.databases.get(&self.selected)?.keys.get(&slot_key(key))
+    }
+
+    fn put(&mut self, database: u64, key: &[u8], state: State) {
+        let replaced = self.database(database).keys.insert(slot_key(key), state);
+        replaced.into_iter().for_each(|state| self.release(&state));
+    }
+
+    fn take(&mut self, key: &[u8]) -> Option<State> {
+        self.database(self.selected).keys.remove(&slot_key(key))
+    }
+
+    fn release(&mut self, state: &State) {
+        if let State::Exact(id) = state {
+            self.shard.remove(self.shard.key(id)).expect("a store in memory can always delete");
+        }
+    }
+
+    fn release_all(&mut self, database: Database) {
+        database.keys.into_values().for_each(|state| self.release(&state));
+    }
+
+    fn flush_slots(&mut self, slots: RangeInclusive<u16>) {
+        let (first, last) = slots.into_inner();
+        let Some(marks) = self.is_slot_flushed.get_mut(first.into()..=last.into()) else { return };
+        marks.fill(true);
+        let (range, mut flushed) = ((first, Vec::new())..(last + 1, Vec::new()), Vec::new());
+        for database in self.databases.values_mut() {
+            flushed.extend(database.keys.extract_if(range.clone(), |_, _| true));
+        }
+        flushed.iter().for_each(|(_, state)| self.release(state));
+    }
+
+    const fn new_id(&mut self) -> ValueId {
+        self.last_id += 1;
+        self.last_id.to_le_bytes()
+    }
+
+    /// The type, value and expiry in milliseconds under an identifier.
+    fn record(&mut self, id: &ValueId) -> Option<(ValueType, &[u8], Option<u64>)> {
+        let record = self.shard.look(self.shard.key(id)).expect("the store is in memory")?;
+        Some((record.value_type, record.value, record.expires_at.map(WallTime::as_millis)))
+    }
+
+    fn store(&mut self, kind: ValueType, value: &[u8], expires_at: Option<u64>) -> Result<State> {
+        let id = self.new_id();
+        let time = expires_at.map(|at| WallTime::from_millis(at.min(WallTime::MAX.as_millis())));
+        match self.shard.write_as(self.shard.key(&id), kind, value, time) {
+            Ok(_) => Ok(State::Exact(id)),
+            Err(Error::OutOfMemory { .. }) => Err(OutOfMemory),
+            Err(error) => {
+                let reason = Reason::Inexact(Failure::Store(error).to_string());
+                Ok(State::Skipped(reason, expires_at.map_or(Expiry::Never, Expiry::At)))
+            }
+        }
+    }
+
+    fn skip_inexact(&mut self, key: &[u8], reason: &str) {
+        let state = State::Skipped(Reason::Inexact(reason.to_owned()), Expiry::Unknown);
+        self.put(self.selected, key, state);
+    }
+
+    /// Skips a key after a command that sets no expiry. An existing expiry becomes unknown, because the command may
+    /// have deleted or replaced the key.
+    fn skip_modified(&mut self, key: &[u8], reason: Reason) {
+        let may_expire = match self.state(key).cloned() {
+            Some(State::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
+            Some(State::Skipped(_, expiry)) => expiry != Expiry::Never,
+            None => false,
+        };
+        let expiry = if may_expire { Expiry::Unknown } else { Expiry::Never };
+        self.put(self.selected, key, State::Skipped(reason, expiry));
+    }
+
+    fn transfer(&mut self, transfer: &Transfer, words: &Words) -> Result {
+        let (source, target) = (&words[1], &words[transfer.target]);
+        let database = transfer.database.unwrap_or(self.selected);
+        let existing = self.database(database).keys.get(&slot_key(target));
+        if matches!(existing, Some(State::Exact(_))) && !transfer.replaces_target {
+            return Ok(());
+        }
+        let state =
+            if transfer.keeps_source { self.state(source).cloned() } else { self.take(source) };
+        let state = match state {
+            Some(State::Exact(id)) if transfer.keeps_source => {
+                let Some((kind, value, expires_at)) = self.record(&id) else { return Ok(()) };
+                let value = value.to_vec();
+                self.store(kind, &value, expires_at)?
+            }
+            Some(state) => state,
+            None => {
+                let reason = "copied or renamed from a key that is not in the log".to_owned();
+                State::Skipped(Reason::Inexact(reason), Expiry::Unknown)
+            }
+        };
+        self.put(database, target, state);
+        Ok(())
+    }
+
+    /// Executes a command of the table whose keys are at `positions`.
+    fn execute(
+        &mut self,
+        command: &'static Command,
+        mut words: Words,
+        positions: &[usize],
+    ) -> Result {
+        let keys: Vec<Vec<u8>> = positions.iter().map(|at| words[*at].clone()).collect();
+        if keys.iter().any(|key| matches!(self.state(key), Some(State::Skipped(..)))) {
+            remove_conditions(&mut words);
+            if !self.resolve_skipped(command, &words) {
+                return Ok(());
+            }
+        }
+        // A key that stays skipped gets a temporary identifier.
+        let mut ids: BTreeMap<&[u8], ValueId> = BTreeMap::new();
+        for key in &keys {
+            let known = if let Some(State::Exact(id)) = self.state(key) { Some(*id) } else { None };
+            ids.entry(key).or_insert_with(|| known.unwrap_or_else(|| self.new_id()));
+        }
+        let mut request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
+        let (mut scope, mut reply) = (TransactionScope::shard(&mut self.shard), Vec::new());
+        run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
+            .expect("a store in memory never waits");
+        for (key, id) in &ids {
+            if matches!(self.state(key), Some(State::Skipped(..))) {
+                self.release(&State::Exact(*id));
+            } else if self.record(id).is_some() {
+                self.database(self.selected).keys.insert(slot_key(key), State::Exact(*id));
+            } else {
+                self.take(key);
+            }
+        }
+        match reply.strip_prefix(b"-") {
+            Some(error) if error.starts_with(b"OOM ") => return Err(OutOfMemory),
+            Some(error) => self.skip_failed(command, &words, &text(error.trim_ascii_end())),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Updates the skipped keys of a command: those that it replaces, deletes or proves absent are forgotten. Returns
+    /// whether the command remains to be executed.
+    fn resolve_skipped(&mut self, command: &Command, words: &Words) -> bool {
+        let request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let uses: Vec<_> = command.uses_of(&request).collect();
+        let reads_inexact = uses.iter().any(|(key, key_use)| {
+            !key_use.writes
+                && matches!(self.state(key), Some(State::Skipped(Reason::Inexact(_), _)))
+        });
+        let (keeps_expiry, mut must_execute) = (keeps_expiry(words), false);
+        for (key, key_use) in uses.into_iter().filter(|(_, key_use)| key_use.writes) {
+            let is_deleted = key_use.flags.contains(&"delete") && command.group != "hash";
+            let is_replaced = is_deleted || key_use.flags.contains(&"OW");
+            match self.state(key).cloned() {
+                _ if reads_inexact => self.skip_inexact(key, "computed from a skipped key"),
+                Some(State::Skipped(_, expiry)) if keeps_expiry && expiry != Expiry::Never => {
+                    self.skip_inexact(key, "inherits the expiry of a skipped key");
+                }
+                Some(State::Skipped(reason, _)) if command.group == "generic" && !is_replaced => {
+                    self.put(self.selected, key, State::Skipped(reason, expiry_set_by(words)));
+                }
+                Some(State::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
+                    self.skip_inexact(key, &reason);
+                }
+                Some(State::Skipped(..)) => {
+                    self.take(key);
+                    must_execute = true;
+                }
+                Some(State::Exact(_)) | None => must_execute = true,
+            }
+        }
+        must_execute
+    }
+
+    fn skip_failed(&mut self, command: &Command, words: &Words, error: &str) {
+        if let Some(kind) = restored_type(words, self.shard.value_bytes_max()) {
+            let state = State::Skipped(Reason::of_dump(kind), expiry_set_by(words));
+            return self.put(self.selected, &words[1], state);
+        }
+        let reason = format!("{} failed: {error}", command.name.to_uppercase());
+        let request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        for (key, _) in command.uses_of(&request).filter(|(_, key_use)| key_use.writes) {
+            self.skip_inexact(key, &reason);
+        }
+    }
+
+    fn follow_libraries(&mut self, arguments: &[Vec<u8>]) {
+        match arguments {
+            [action, .., source] if is_word(action, "LOAD") => {
+                self.libraries.insert(library_name(source));
+            }
+            [action, name] if is_word(action, "DELETE") => drop(self.libraries.remove(&text(name))),
+            [action, ..] if is_word(action, "FLUSH") => self.libraries.clear(),
+            _ => drop(self.libraries.insert("(restored)".to_owned())),
+        }
+    }
+}
+
+/// The expiry that a canonical command of the group `generic` leaves on its key.
+fn expiry_set_by(words: &Words) -> Expiry {
+    let time = words.get(2).and_then(|word| u64::try_from(integer(word).ok()?).ok());
+    match (&words[0][..], time) {
+        (b"persist", _) | (b"restore", Some(0)) => Expiry::Never,
+        (b"pexpireat" | b"restore", Some(at)) => Expiry::At(at),
+        _ => Expiry::Unknown,
+    }
+}
+
+/// The result of a [`Replay`].
+#[derive(Debug)]
+pub struct Recovered {
+    replay: Replay,
+    /// For each database of the dump that a command has used and not flushed, its number at the end.
+    destinations: BTreeMap<u64, u64>,
+}
+
+impl Recovered {
+    /// The final state of a key of the dump that no command names; `None` if it was flushed. `O(log n)`.
+    #[must_use]
+    pub fn untouched(&self, entry: Entry) -> Option<RecoveredKey> {
+        let Entry { mut database, key, value, expires_at } = entry;
+        if self.replay.is_dump_flushed {
+            return None;
+        }
+        if self.replay.databases.contains_key(&database) {
+            database = *self.destinations.get(&database)?;
+        }
+        let is_flushed = self.replay.is_slot_flushed[usize::from(Slot::of(&key).number())];
+        (!is_flushed).then_some(RecoveredKey { database, key, value: Ok(value), expires_at })
+    }
+
+    /// The names of the function libraries that exist at the end.
+    pub fn libraries(&self) -> impl Iterator<Item = &str> {
+        self.replay.libraries.iter().map(String::as_str)
+    }
+
+    /// The scripts and unknown commands by name, with their counts. They may have written keys that they do not name.
+    pub fn opaque_commands(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.replay.opaque_commands.iter().map(|(name, count)| (&name[..], *count))
+    }
+
+    /// The keys that were loaded or written and exist at the end, ordered by database and slot.
+    pub fn into_keys(self) -> impl Iterator<Item = RecoveredKey> {
+        let mut replay = self.replay;
+        let databases = std::mem::take(&mut replay.databases).into_iter();
+        let keys =
+            databases.flat_map(|(number, it)| it.keys.into_iter().map(move |key| (number, key)));
+        keys.filter_map(move |(database, ((_, key), state))| {
+            let (value, expires_at) = match state {
+                State::Exact(id) => match replay.record(&id)? {
+                    (ValueType::Hash, value, at) => (Ok(Value::Hash(value.to_vec())), at),
+                    (_, value, at) => (Ok(Value::String(value.to_vec())), at),
+                },
+                State::Skipped(reason, expiry) => {
+                    let value = match reason {
+                        Reason::OtherType(kind) => Ok(Value::Other(kind)),
+                        Reason::Inexact(reason) => Err(reason),
+                    };
+                    (value, if let Expiry::At(at) = expiry { Some(at) } else { None })
+                }
+            };
+            Some(RecoveredKey { database, key, value, expires_at })
+        })
+    }
+}
