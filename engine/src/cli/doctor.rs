@@ -120,16 +120,18 @@ fn check_limits(report: &mut Report, config: &Config) {
     report.judge(allowed >= needed, Finding::Doubtful, what, &remedy);
 }
 
-fn check_memory(report: &mut Report, config: &Config) {
-    let field = |name: &str| {
-        let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib * 1_024)
-    };
-    let Some(total) = field("MemTotal") else { return };
+/// The memory that this process may use, in bytes: that of the machine, or the limit of its cgroup.
+pub(super) fn allowed_memory_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let total = line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024;
     let group = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
     let group = group.and_then(|text| text.trim().parse::<u64>().ok());
-    let allowed = group.map_or(total, |limit| limit.min(total));
+    Some(group.map_or(total, |limit| limit.min(total)))
+}
+
+fn check_memory(report: &mut Report, config: &Config) {
+    let Some(allowed) = allowed_memory_bytes() else { return };
     let what = format!("memory for this process: {}", human(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {

@@ -37,17 +37,17 @@ pub(super) struct Target {
 /// An outstanding request.
 struct Due {
     end: usize,
-    /// The key, or the name of a replayed command.
-    name: Vec<u8>,
-    is_key: bool,
+    key: Vec<u8>,
 }
 
-/// A key that the node did not take for its length, or a command that it has refused.
+/// A key that the node has rejected because of its value.
 pub(super) struct Refused {
-    pub(super) name: Vec<u8>,
-    pub(super) len: usize,
-    pub(super) is_key: bool,
+    pub(super) key: Vec<u8>,
+    pub(super) reason: String,
 }
+
+/// The reason for a value that exceeds the node's limit.
+pub(super) const TOO_LARGE: &str = "larger than the node's --max-value";
 
 impl Target {
     pub(super) fn connect(address: &str) -> Result<Self, String> {
@@ -80,7 +80,7 @@ impl Target {
         let time = expires_at.map(|at| at.to_string());
         let mut words = vec![b"SET", key, value];
         words.extend(time.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
-        self.send(&words, key, true)
+        self.send(&words, key)
     }
 
     /// Replaces a key by a payload of `DUMP`.
@@ -91,14 +91,7 @@ impl Target {
         expires_at: Option<u64>,
     ) -> Result<(), String> {
         let time = expires_at.unwrap_or(0).to_string();
-        self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key, true)
-    }
-
-    /// Sends a command as it stands in a file.
-    pub(super) fn replay(&mut self, words: &[Vec<u8>]) -> Result<(), String> {
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let name = String::from_utf8_lossy(words[0]).to_uppercase();
-        self.send(&words, name.as_bytes(), false)
+        self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
     /// What the node has refused since the last call.
@@ -106,17 +99,17 @@ impl Target {
         std::mem::take(&mut self.refused)
     }
 
-    fn send(&mut self, words: &[&[u8]], name: &[u8], is_key: bool) -> Result<(), String> {
+    fn send(&mut self, words: &[&[u8]], key: &[u8]) -> Result<(), String> {
         let is_long = words.iter().map(|word| word.len()).sum::<usize>() >= ALONE_BYTES;
         if is_long {
             self.settle()?;
         }
         encode_command(&mut self.requests, words);
-        self.due.push(Due { end: self.requests.len(), name: name.to_vec(), is_key });
-        if is_long && is_key {
+        self.due.push(Due { end: self.requests.len(), key: key.to_vec() });
+        if is_long {
             return self.settle_long();
         }
-        if is_long || self.due.len() >= BATCH_COUNT || self.requests.len() >= BATCH_BYTES {
+        if self.due.len() >= BATCH_COUNT || self.requests.len() >= BATCH_BYTES {
             self.settle()?;
         }
         Ok(())
@@ -124,7 +117,7 @@ impl Target {
 
     /// Sends one long value. If the node closes the connection for its length, the key is passed over.
     fn settle_long(&mut self) -> Result<(), String> {
-        let (len, name) = (self.requests.len(), self.due[0].name.clone());
+        let key = self.due[0].key.clone();
         let Err(problem) = self.settle() else { return Ok(()) };
         let is_for_length =
             problem.contains("invalid bulk length") || problem.contains("max_value");
@@ -136,7 +129,7 @@ impl Target {
         self.requests.clear();
         self.due.clear();
         self.replies.clear();
-        self.refused.push(Refused { name, len, is_key: true });
+        self.refused.push(Refused { key, reason: TOO_LARGE.to_owned() });
         Ok(())
     }
 
@@ -151,22 +144,19 @@ impl Target {
                 start = it.end;
                 let reply = self.reply()?;
                 let Value::Error(text) = reply else {
-                    self.written_count += u64::from(it.is_key);
+                    self.written_count += 1;
                     continue;
                 };
                 let text = String::from_utf8_lossy(&text).into_owned();
                 let is_passing = PASSING.iter().any(|code| text.starts_with(code));
-                if is_passing && it.is_key && begun_at.elapsed() < PATIENCE {
+                if is_passing && begun_at.elapsed() < PATIENCE {
                     requests.extend_from_slice(&self.requests[range]);
                     it.end = requests.len();
                     due.push(it);
-                } else if it.is_key && text.contains("(max_value)") {
-                    self.refused.push(Refused { name: it.name, len: range.len(), is_key: true });
-                } else if !it.is_key && text.starts_with("ERR ") {
-                    let name = format!("{} ({text})", String::from_utf8_lossy(&it.name));
-                    self.refused.push(Refused { name: name.into_bytes(), len: 0, is_key: false });
+                } else if text.contains("(max_value)") {
+                    self.refused.push(Refused { key: it.key, reason: TOO_LARGE.to_owned() });
                 } else {
-                    let name = it.name.escape_ascii();
+                    let name = it.key.escape_ascii();
                     return Err(format!("{} refuses {name}: {text}", self.address));
                 }
             }

@@ -1,6 +1,6 @@
 //! Data of Redis and Valkey is imported, and written for them: files and single values.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok};
@@ -15,6 +15,24 @@ fn import(node: &Node, file: &Path) -> Ended {
     run(command(&["import", file, "--to", &node.address.to_string()]))
 }
 
+fn data(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/serving/data").join(name)
+}
+
+/// The bytes of an append-only file with these commands.
+fn log(commands: &str) -> Vec<u8> {
+    commands.split("; ").flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
+}
+
+/// The keys that an import has named as skipped, sorted.
+fn skipped_keys(ended: &Ended) -> String {
+    let names =
+        ended.err.lines().filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
+    let mut names: Vec<&str> = names.collect();
+    names.sort_unstable();
+    names.join(" ")
+}
+
 /// A file of redis is imported and what is left out is named.
 #[test]
 fn import_names_what_it_leaves_out() {
@@ -22,10 +40,12 @@ fn import_names_what_it_leaves_out() {
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
     let ended = run(command(&["import", file, "--to", &address]));
-    assert!(ended.status.success(), "{ended:?}");
-    let said = "6 keys were written; left out: 1 in database 3, 1 of type list, \
-                2 of type set, 1 of type sorted set, 1 of type stream\n";
+    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
+    let said = "6 keys were written; skipped: database 3 (1), list (1), set (2), sorted set (1), stream (1)\n";
     assert_eq!(ended.out, said);
+    assert_eq!(skipped_keys(&ended).split(' ').count(), 6, "{ended:?}");
+    let partial = run(command(&["import", file, "--to", &address, "--partial"]));
+    assert!(partial.status.success() && partial.out == said, "{partial:?}");
     let mut client = node.connect();
     let packed = "abc".repeat(50);
     for (key, value) in [
@@ -40,7 +60,7 @@ fn import_names_what_it_leaves_out() {
     assert_eq!(client.ask("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
     assert_eq!(client.ask("DBSIZE"), Value::Integer(6));
     let ended = run(command(&["import", file, "--to", &address, "--database", "3"]));
-    assert!(ended.out.starts_with("1 keys were written; "), "{ended:?}");
+    assert!(ended.status.success() && ended.out == "1 keys were written\n", "{ended:?}");
     let ended = run(command(&["import", "/dev/null", "--to", &address]));
     assert_eq!(ended.status.code(), Some(1), "{ended:?}");
     node.stop();
@@ -69,12 +89,95 @@ fn dump_is_restored_on_another_core() {
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
     let ended = import(&node, Path::new(VALKEY_FILE));
-    let said = "5 keys were written; left out: 1 in database 3, 1 of type list, \
-                1 libraries of functions (mylib)\n";
+    let said = "5 keys were written; skipped: database 3 (1), function library (1), list (1)\n";
     assert_eq!(ended.out, said, "{ended:?}");
     let mut client = node.connect();
     assert_eq!(client.ask("GET greeting"), bulk("hello"));
     assert_eq!(client.ask("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
+    node.stop();
+}
+
+/// The file has a stream with idempotent producers and a released entry, an array with each kind of element, and a
+/// vector set.
+#[test]
+fn dump_of_redis_8_8_is_imported() {
+    let node = Node::on_one_core();
+    let ended = import(&node, &data("redis-8.8.rdb"));
+    assert_eq!(skipped_keys(&ended), "array set stream vectors", "{ended:?}");
+    let mut client = node.connect();
+    assert_eq!([client.say("DBSIZE"), client.say("HLEN large")], ["6", "3"]);
+    // The result of `DUMP small` on that server.
+    let payload = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x17\x17\x00\x00\x00\x03\x00\x81f\x02\x81v\x02\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\xff\x0e\x00\x80\x03\xc5\x0c\xfd\x83\xe5S";
+    assert_eq!(client.call(&[&b"RESTORE"[..], b"restored", b"0", payload]), ok());
+    for (key, field) in [("small", "f"), ("restored", "f"), ("large", "b")] {
+        assert_eq!(client.call(&["HPEXPIRETIME", key, "FIELDS", "1", field]), far_expiry());
+    }
+    node.stop();
+}
+
+fn far_expiry() -> Value {
+    Value::Array(vec![Value::Integer(4_102_444_800_000)])
+}
+
+/// Both directories were written by the same commands. `counter` is 100 in the base file.
+#[test]
+fn appendonlydir_is_imported_exactly() {
+    for (directory, skipped) in [
+        ("redis-8.8-appendonlydir", "array moved replaced set stream vectors visitors"),
+        ("valkey-9.1-appendonlydir", "moved replaced set stream visitors"),
+    ] {
+        let (node, directory) = (Node::on_two_cores(), data(directory));
+        let mut client = node.connect();
+        for part in ["appendonly.aof.2.incr.aof", "appendonly.aof.2.base.rdb"] {
+            let ended = import(&node, &directory.join(part));
+            assert!(!ended.status.success() && ended.err.contains("only a part"), "{ended:?}");
+        }
+        assert_eq!(client.say("DBSIZE"), "0");
+        // The second import must not apply an increment again.
+        for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
+            let ended = import(&node, &path);
+            assert_eq!(
+                (ended.status.code(), &skipped_keys(&ended)[..]),
+                (Some(1), skipped),
+                "{ended:?}"
+            );
+            let strings = Value::Array(["101", "410", "1", "xy", "v"].map(bulk).into());
+            assert_eq!(client.ask("MGET counter n m scripted untouched"), strings);
+            assert_eq!(client.ask("HGET restored a"), bulk("2"));
+            assert_eq!(client.ask("HPEXPIRETIME session FIELDS 1 f"), far_expiry());
+            assert_eq!(client.ask("HPEXPIRETIME restored FIELDS 1 b"), far_expiry());
+            assert_eq!(
+                [client.say("EXISTS deleted replaced moved"), client.say("DBSIZE")],
+                ["0", "9"]
+            );
+        }
+        node.stop();
+    }
+}
+
+#[test]
+fn incomplete_appendonlydir_imports_nothing() {
+    let node = Node::on_one_core();
+    let place = tempfile::tempdir().unwrap();
+    let write = |name: &str, bytes: &[u8]| std::fs::write(place.path().join(name), bytes).unwrap();
+    let fails_with = |problem: &str| {
+        let ended = import(&node, place.path());
+        assert!(!ended.status.success() && ended.err.contains(problem), "{ended:?}");
+    };
+    fails_with("no *.manifest file");
+    write(
+        "log.manifest",
+        b"file gone seq 1 type h\nfile one seq 2 type i\nfile two seq 3 type i\n",
+    );
+    write("one", &log("SET a 1; MULTI; SET b 1"));
+    fails_with("two: No such file");
+    write("two", &log("INCR a"));
+    fails_with("one: truncated");
+    let mut client = node.connect();
+    assert_eq!(client.say("DBSIZE"), "0");
+    write("one", &log("SET a 1; SELECT 1"));
+    assert!(import(&node, place.path()).status.success());
+    assert_eq!(client.ask("GET a"), bulk("2"));
     node.stop();
 }
 
@@ -103,36 +206,28 @@ fn commands_behind_a_dump_are_imported() {
     assert_eq!(client.ask("SET own value"), ok());
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("appendonly.aof");
-    let commands = |lines: &[&str]| -> Vec<u8> {
-        lines.iter().flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
-    };
     let tail =
-        commands(&["SELECT 0", "INCR number", "LPUSH l v", "DEL greeting", "SELECT 3", "SET x y"]);
+        log("SELECT 0; INCR number; DEL greeting; SELECT 3; SET x y; SELECT 0; MULTI; INCR number");
     let dump = std::fs::read(VALKEY_FILE).unwrap();
-    std::fs::write(&path, [&dump[..], &tail, b"*2\r\n$3\r\nDE"].concat()).unwrap();
-    let said = "5 keys were written, and 2 commands behind them; left out: 1 LPUSH commands, \
-                1 commands in database 3, 1 in database 3, 1 of type list, \
-                1 libraries of functions (mylib), the last command, which the file has only in part\n";
-    assert_eq!(import(&node, &path).out, said);
-    assert_eq!(client.ask("GET number"), bulk("12346"));
-    assert_eq!(client.ask("EXISTS greeting own"), Value::Integer(1));
+    for cut in [&b""[..], b"*2\r\n$3\r\nDE"] {
+        std::fs::write(&path, [&dump[..], &tail, cut].concat()).unwrap();
+        let said = "4 keys were written after replaying 6 commands; \
+                    skipped: database 3 (2), function library (1), list (1), truncated tail (1)\n";
+        assert_eq!(import(&node, &path).out, said);
+        assert_eq!(client.ask("GET number"), bulk("12346"));
+        assert_eq!(client.ask("EXISTS greeting own"), Value::Integer(1));
+    }
     // Without a dump, and with a flush.
-    let all = commands(&["SELECT 0", "SET early 1", "FLUSHALL", "SELECT 0", "SET late 2"]);
-    std::fs::write(&path, all).unwrap();
+    std::fs::write(&path, log("SELECT 0; SET early 1; FLUSHALL; SELECT 0; SET late 2")).unwrap();
     let ended = import(&node, &path);
-    assert_eq!(ended.out, "0 keys were written, and 1 commands behind them\n", "{ended:?}");
+    assert!(ended.status.success(), "{ended:?}");
     assert_eq!(client.ask("EXISTS early late own"), Value::Integer(2));
     // Two sessions whose first expiry has passed by now; one was prolonged in time.
-    let session =
-        |key| [format!("HSET {key} a 1"), format!("PEXPIREAT {key} 9"), format!("HSET {key} b 2")];
-    let lines = [session("over"), session("kept")].concat();
-    let lines: Vec<&str> = lines
-        .iter()
-        .map(String::as_str)
-        .chain(["PEXPIREAT kept 4102444800000 GT", "SET n 0 PXAT 9", "INCR n"])
-        .collect();
-    std::fs::write(&path, commands(&lines)).unwrap();
-    import(&node, &path);
+    let [over, kept] =
+        ["over", "kept"].map(|key| format!("HSET {key} a 1; PEXPIREAT {key} 9; HSET {key} b 2"));
+    let rest = "PEXPIREAT kept 4102444800000 GT; SET n 0 PXAT 9; INCR n";
+    std::fs::write(&path, log(&format!("{over}; {kept}; {rest}"))).unwrap();
+    assert!(import(&node, &path).status.success());
     assert_eq!([client.say("EXISTS over n"), client.say("HLEN kept")], ["0", "2"]);
     node.stop();
 }
@@ -157,13 +252,13 @@ fn oversized_values_are_named_and_skipped() {
     writer.end(&mut file);
     std::fs::write(&path, file).unwrap();
     let ended = import(&node, &path);
-    let said = "1998 keys were written; left out: 2 longer than the node takes \
-                (--max-value; key:7: 200.0KiB, key:1007: 200.0KiB)\n";
-    assert_eq!(ended.out, said, "{ended:?}");
+    assert_eq!(ended.out, "1998 keys were written; skipped: too large (2)\n", "{ended:?}");
     // A user who may not ask for the bound finds it out.
     let mut client = node.connect();
     assert_eq!(client.ask("ACL SETUSER default -config"), ok());
-    assert!(import(&node, &path).status.success());
+    for ended in [ended, import(&node, &path)] {
+        assert_eq!((ended.status.code(), &skipped_keys(&ended)[..]), (Some(1), "key:1007 key:7"));
+    }
     node.stop();
 }
 

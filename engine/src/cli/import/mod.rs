@@ -1,0 +1,236 @@
+//! `gridkv import`: copies the strings and hashes of a Redis or Valkey dump or append-only log to a running node.
+//!
+//! 1. Validate all input, so that nothing of a corrupt file is written.
+//! 2. Replay the logged commands in this process ([`gridkv_core::aof`]), on the keys that they name.
+//! 3. Write the final value of each key. The other keys of the dump are streamed.
+//!
+//! A key is written exactly or not at all. Each skipped key is named, and makes the exit status 1 unless `--partial`
+//! is given. Every write replaces a whole key, so an import can be repeated.
+
+mod source;
+
+use std::collections::BTreeMap;
+use std::io::{BufWriter, Stderr, Write};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use gridkv::rdb::{Value, dump};
+use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{ShardRange, TokenKey};
+use gridkv_core::aof::{OutOfMemory, Recovered, RecoveredKey, Replay};
+use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
+
+use self::source::Source;
+use super::admin::node_flag;
+use super::doctor::allowed_memory_bytes;
+use super::target::{Refused, TOO_LARGE, Target};
+use super::{flag, random, required, say};
+
+/// The number of bytes of a skipped key that are printed.
+const SHOWN_KEY_BYTES_MAX: usize = 1 << 10;
+/// The largest value of Redis, in bytes.
+const VALUE_BYTES_MAX: usize = 512 << 20;
+
+pub(super) fn command() -> Command {
+    let path = Arg::new("file").value_name("PATH").required(true);
+    let database = flag("database", "N", "imports database N and ignores the others [default: 0]");
+    let partial = Arg::new("partial").long("partial").action(ArgAction::SetTrue);
+    Command::new("import")
+        .about("copies the strings and hashes of a Redis or Valkey dump or append-only log to a running node")
+        .arg(path.help("a dump.rdb, an appendonlydir, its manifest, or a single append-only file"))
+        .arg(node_flag())
+        .arg(database.value_parser(value_parser!(u64)))
+        .arg(partial.help("exits with status 0 even if data was skipped"))
+}
+
+pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+    let (path, database) =
+        (Path::new(required(matches, "file")), matches.get_one("database").copied());
+    match import(path, required(matches, "node"), database) {
+        Ok(report) => {
+            say(&report.summary());
+            if report.skipped.is_empty() || matches.get_flag("partial") {
+                return ExitCode::SUCCESS;
+            }
+            crate::fail("the import is incomplete; use --partial to accept the skipped data")
+        }
+        Err(problem) => crate::fail(&problem),
+    }
+}
+
+#[derive(Default)]
+struct Report {
+    written_count: u64,
+    replayed_count: usize,
+    expired_count: u64,
+    /// Counts by category.
+    skipped: BTreeMap<String, u64>,
+}
+
+impl Report {
+    fn summary(&self) -> String {
+        let mut text = format!("{} keys were written", self.written_count);
+        if self.replayed_count > 0 {
+            text.push_str(&format!(" after replaying {} commands", self.replayed_count));
+        }
+        if self.expired_count > 0 {
+            text.push_str(&format!("; {} had expired", self.expired_count));
+        }
+        let skipped = self.skipped.iter().map(|(category, count)| format!("{category} ({count})"));
+        if !self.skipped.is_empty() {
+            text.push_str(&format!("; skipped: {}", skipped.collect::<Vec<_>>().join(", ")));
+        }
+        text
+    }
+}
+
+fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, String> {
+    let source = Source::open(path)?;
+    let value_bytes_max = Target::connect(address)?.value_bytes_max.min(VALUE_BYTES_MAX);
+    let replayed_count = source.parts().iter().map(|part| part.command_count).sum();
+    let recovered = replay(&source, value_bytes_max, replayed_count)?;
+    let mut import = Import {
+        // A second connection, because the node may close one that is idle during a long replay.
+        target: Target::connect(address)?,
+        database,
+        now: now(),
+        report: Report { replayed_count, ..Report::default() },
+        log: BufWriter::new(std::io::stderr()),
+    };
+    import.report_other_data(&source, &recovered);
+    let result = import.write_all(&source, recovered);
+    let written_count = import.target.written_count;
+    result
+        .map_err(|problem| format!("{problem}; {written_count} keys were written before that"))?;
+    Ok(Report { written_count, ..import.report })
+}
+
+fn now() -> WallTime {
+    SystemTime::now().into()
+}
+
+fn replay(
+    source: &Source,
+    value_bytes_max: usize,
+    command_count: usize,
+) -> Result<Recovered, String> {
+    let token_key = TokenKey::new(random()?);
+    let store = MemoryStorage::new(&Options {
+        range: ShardRange::new(0, 1),
+        token_key: token_key.clone(),
+        disk: None,
+        memory_bytes_max: allowed_memory_bytes().map(|bytes| bytes / 2),
+        eviction: Eviction::Refuse,
+        tombstones: Tombstones::Drop,
+        seed: 0,
+    });
+    let mut replay =
+        Replay::new(Box::new(store), token_key, value_bytes_max, now(), &source.libraries);
+    let too_large =
+        |error: OutOfMemory| format!("{error}; import a dump (SAVE) instead, which is streamed");
+    if command_count > 0 {
+        source.for_each_entry(|entry| match source.touched.contains(&entry.key) {
+            true => replay.load(entry).map_err(too_large),
+            false => Ok(()),
+        })?;
+    }
+    for part in source.parts() {
+        replay.begin_file();
+        part.for_each_command(|words| replay.apply(words).map_err(too_large))?;
+    }
+    Ok(replay.finish())
+}
+
+/// Writes keys to the node, and reports those that it skips.
+struct Import {
+    target: Target,
+    /// The database that the user has chosen. Without one, keys outside of database 0 count as skipped.
+    database: Option<u64>,
+    now: WallTime,
+    report: Report,
+    log: BufWriter<Stderr>,
+}
+
+impl Import {
+    fn write_all(&mut self, source: &Source, recovered: Recovered) -> Result<(), String> {
+        let has_commands = self.report.replayed_count > 0;
+        source.for_each_entry(|entry| {
+            match has_commands && source.touched.contains(&entry.key) {
+                true => Ok(()),
+                false => recovered.untouched(entry).map_or(Ok(()), |key| self.write(key)),
+            }
+        })?;
+        recovered.into_keys().try_for_each(|key| self.write(key))?;
+        self.target.settle()?;
+        for Refused { key, reason } in self.target.take_refused() {
+            self.skip_key(&key, "too large", &reason);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, recovered: RecoveredKey) -> Result<(), String> {
+        let RecoveredKey { database, key, value, expires_at } = recovered;
+        let expires_at = expires_at.map(|at| WallTime::from_millis(at).as_millis());
+        let is_expired = expires_at.is_some_and(|at| at <= self.now.as_millis())
+            || matches!(&value, Ok(Value::Hash(hash)) if Fields::of(hash).live_count(self.now) == 0);
+        match value {
+            _ if self.database.is_some_and(|chosen| chosen != database) => {}
+            _ if is_expired => self.report.expired_count += 1,
+            _ if self.database.is_none() && database != 0 => {
+                let category = format!("database {database}");
+                self.skip_key(&key, &category, &format!("in {category}; see --database"));
+            }
+            Err(reason) => self.skip_key(&key, "not reproducible", &reason),
+            Ok(Value::Other(kind)) => {
+                self.skip_key(&key, kind, &format!("unsupported type: {kind}"))
+            }
+            Ok(_) if key.len() > KEY_BYTES_MAX => {
+                self.skip_key(&key, "too large", &format!("the key exceeds {KEY_BYTES_MAX} bytes"));
+            }
+            Ok(Value::String(value) | Value::Hash(value))
+                if value.len() > self.target.value_bytes_max =>
+            {
+                self.skip_key(&key, "too large", TOO_LARGE);
+            }
+            Ok(Value::String(value)) => self.target.set(&key, &value, expires_at)?,
+            Ok(Value::Hash(value)) => {
+                self.target.restore(&key, &dump(ValueType::Hash, &value, self.now), expires_at)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports what is skipped apart from keys.
+    fn report_other_data(&mut self, source: &Source, recovered: &Recovered) {
+        for name in recovered.libraries() {
+            self.skip("function library", &format!("function library {name:?}"));
+        }
+        for (name, count) in recovered.opaque_commands() {
+            let what = format!(
+                "{count} {name:?} commands, which may also have changed keys that they do not name"
+            );
+            self.skip("unsupported command", &what);
+        }
+        if source.is_truncated {
+            self.skip(
+                "truncated tail",
+                "the incomplete command or transaction at the end of the log",
+            );
+        }
+    }
+
+    fn skip_key(&mut self, key: &[u8], category: &str, reason: &str) {
+        let shown = key[..key.len().min(SHOWN_KEY_BYTES_MAX)].escape_ascii();
+        let ellipsis = if key.len() > SHOWN_KEY_BYTES_MAX { "..." } else { "" };
+        self.skip(category, &format!("key \"{shown}\"{ellipsis}: {reason}"));
+    }
+
+    fn skip(&mut self, category: &str, what: &str) {
+        *self.report.skipped.entry(category.to_owned()).or_default() += 1;
+        // The exit status reports the loss even if standard error is closed.
+        let _ = writeln!(self.log, "skipped {what}");
+    }
+}

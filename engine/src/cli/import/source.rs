@@ -1,0 +1,197 @@
+//! The files of an import: a dump, an append-only file, or the parts that a manifest lists.
+//!
+//! All files are opened and measured once. Every pass therefore reads the same bytes, even if the server that wrote
+//! them is still appending or deletes them in a rewrite.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Take};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use gridkv::rdb::{Commands, Entries, Entry};
+use gridkv_core::aof::{TouchedKeys, manifest};
+
+/// The validated input.
+pub(super) struct Source {
+    parts: Vec<Part>,
+    pub(super) touched: TouchedKeys,
+    /// The function libraries in the dump.
+    pub(super) libraries: Vec<String>,
+    /// Whether the last file ends within a command or a transaction, which is then ignored.
+    pub(super) is_truncated: bool,
+}
+
+/// One file: an optional dump, followed by commands.
+pub(super) struct Part {
+    path: PathBuf,
+    file: File,
+    len: u64,
+    /// The length of the dump in bytes; 0 without one.
+    dump_len: u64,
+    /// The number of commands, without those of an unfinished transaction.
+    pub(super) command_count: usize,
+}
+
+fn failed(path: &Path, problem: impl std::fmt::Display) -> String {
+    format!("{}: {problem}", path.display())
+}
+
+impl Source {
+    /// Opens and validates all files that `path` stands for. Reads each once.
+    ///
+    /// # Errors
+    ///
+    /// A message naming the file if one is missing or corrupt, or if `path` is only a part of a multi-part log.
+    pub(super) fn open(path: &Path) -> Result<Self, String> {
+        let paths = resolve(path)?;
+        let parts = paths.into_iter().map(Part::open).collect::<Result<Vec<_>, _>>()?;
+        if matches!(&parts[..], [only] if only.len == 0 && only.path == path) {
+            return Err(failed(path, "the file is empty"));
+        }
+        let mut source = Self {
+            parts: Vec::new(),
+            touched: TouchedKeys::default(),
+            libraries: Vec::new(),
+            is_truncated: false,
+        };
+        for mut part in parts {
+            if let Some(previous) = source.parts.last().filter(|_| source.is_truncated) {
+                return Err(failed(&previous.path, "truncated, but not the last file of the log"));
+            }
+            source.validate(&mut part).map_err(|error| failed(&part.path, error))?;
+            source.parts.push(part);
+        }
+        Ok(source)
+    }
+
+    fn validate(&mut self, part: &mut Part) -> io::Result<()> {
+        let mut input = part.reader(0)?;
+        let has_dump = !matches!(input.fill_buf()?.first(), None | Some(b'*' | b'#'));
+        if has_dump && !self.parts.is_empty() {
+            return Err(io::Error::other("an incremental file must begin with a command"));
+        }
+        let mut dump_len = 0;
+        if has_dump {
+            let mut entries = Entries::new(input)?;
+            entries.by_ref().try_for_each(|entry| entry.map(drop))?;
+            self.libraries = entries.libraries().to_vec();
+            input = entries.into_rest();
+            dump_len = part.len - input.get_ref().limit() - input.buffer().len() as u64;
+        }
+        let (mut command_count, mut is_in_transaction) = (0, false);
+        for (index, command) in Commands::new(input).enumerate() {
+            let words = match command {
+                Ok(words) => words,
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                    self.is_truncated = true;
+                    break;
+                }
+                Err(error) => {
+                    return Err(io::Error::other(format!("command {}: {error}", index + 1)));
+                }
+            };
+            is_in_transaction |= words[0].eq_ignore_ascii_case(b"MULTI");
+            is_in_transaction &= !words[0].eq_ignore_ascii_case(b"EXEC");
+            if !is_in_transaction {
+                command_count = index + 1;
+            }
+            self.touched.add(words);
+        }
+        self.is_truncated |= is_in_transaction;
+        (part.dump_len, part.command_count) = (dump_len, command_count);
+        Ok(())
+    }
+
+    pub(super) fn parts(&self) -> &[Part] {
+        &self.parts
+    }
+
+    /// Calls `visit` for each key of the dump, if there is one.
+    pub(super) fn for_each_entry(
+        &self,
+        mut visit: impl FnMut(Entry) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let Some(part) = self.parts.first().filter(|part| part.dump_len > 0) else { return Ok(()) };
+        let unreadable = |error| failed(&part.path, error);
+        let mut entries = part.reader(0).and_then(Entries::new).map_err(unreadable)?;
+        entries.try_for_each(|entry| visit(entry.map_err(unreadable)?))
+    }
+}
+
+impl Part {
+    fn open(path: PathBuf) -> Result<Self, String> {
+        let (file, len) = open_regular(&path).map_err(|error| failed(&path, error))?;
+        Ok(Self { path, file, len, dump_len: 0, command_count: 0 })
+    }
+
+    fn reader(&self, offset: u64) -> io::Result<BufReader<Take<&File>>> {
+        (&self.file).seek(SeekFrom::Start(offset))?;
+        Ok(BufReader::with_capacity(1 << 20, (&self.file).take(self.len - offset)))
+    }
+
+    /// Calls `visit` with the words of each complete command.
+    pub(super) fn for_each_command(
+        &self,
+        mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let unreadable = |error| failed(&self.path, error);
+        let commands = Commands::new(self.reader(self.dump_len).map_err(unreadable)?);
+        commands.take(self.command_count).try_for_each(|words| visit(words.map_err(unreadable)?))
+    }
+}
+
+/// Opens a file and returns its length. Checks its type first, because opening a FIFO blocks.
+fn open_regular(path: &Path) -> io::Result<(File, u64)> {
+    if !std::fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("not a regular file; the input is read more than once"));
+    }
+    let file = File::open(path)?;
+    let len = file.metadata()?.len();
+    Ok((file, len))
+}
+
+/// The files to read for a directory, a manifest or a single file, in order.
+fn resolve(path: &Path) -> Result<Vec<PathBuf>, String> {
+    let name = path.as_os_str().as_bytes();
+    if path.is_dir() {
+        return match &manifests_in(path).map_err(|error| failed(path, error))?[..] {
+            [manifest] => listed_in(manifest),
+            [] => Err(failed(path, "no *.manifest file; specify an appendonlydir or a dump file")),
+            _ => Err(failed(path, "more than one *.manifest file; specify the one to import")),
+        };
+    }
+    if name.ends_with(b".manifest") {
+        return listed_in(path);
+    }
+    let is_base = name.ends_with(b".base.rdb") || name.ends_with(b".base.aof");
+    let has_manifest = || manifests_in(&path.with_file_name(".")).is_ok_and(|it| !it.is_empty());
+    if name.ends_with(b".incr.aof") || is_base && has_manifest() {
+        return Err(failed(
+            path,
+            "only a part of an append-only log; specify its directory or manifest",
+        ));
+    }
+    Ok(vec![path.to_owned()])
+}
+
+fn manifests_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut manifests = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let name = entry?.file_name();
+        // The servers write a new manifest under a temporary name.
+        if name.as_bytes().ends_with(b".manifest") && !name.as_bytes().starts_with(b"temp-") {
+            manifests.push(directory.join(name));
+        }
+    }
+    Ok(manifests)
+}
+
+fn listed_in(path: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut text = Vec::new();
+    let read =
+        |(file, _): (File, _)| file.take(manifest::BYTES_MAX as u64 + 1).read_to_end(&mut text);
+    open_regular(path).and_then(read).map_err(|error| failed(path, error))?;
+    let names = manifest::parse(&text).map_err(|problem| failed(path, problem))?;
+    Ok(names.iter().map(|name| path.with_file_name(OsStr::from_bytes(name))).collect())
+}
