@@ -10,6 +10,11 @@ pub trait Clock: std::fmt::Debug {
     /// The time of day.
     fn wall(&self) -> WallTime;
 
+    /// The time of day at full resolution, as the time since 1970.
+    fn since_epoch(&self) -> Duration {
+        Duration::from_millis(self.wall().as_millis())
+    }
+
     /// Time since any fixed moment. It is read often, and must be cheap.
     fn monotonic(&self) -> Duration;
 

@@ -25,6 +25,10 @@ impl Clock for SystemClock {
         wall_time()
     }
 
+    fn since_epoch(&self) -> Duration {
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+    }
+
     fn monotonic(&self) -> Duration {
         read(ClockId::Monotonic)
     }

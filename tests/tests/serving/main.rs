@@ -14,7 +14,7 @@ mod program;
 mod redis_clients;
 mod restarts;
 mod rights;
-mod script_libraries;
+mod scripts;
 mod secrets;
 mod slots;
 mod slow_clients;

@@ -191,8 +191,7 @@ fn removed_command_is_refused_on_every_way() {
             let is_refused = matches!(&reply, Value::Error(_));
             assert!(is_refused, "at a level {}: {reply:?}", line.request);
         }
-        // Scripts have the time without a command.
-        if ["script", "script|load", "eval", "evalsha", "time"].contains(&command.as_str()) {
+        if ["script", "script|load", "eval", "evalsha"].contains(&command.as_str()) {
             continue;
         }
         for by_digest in [false, true] {
@@ -200,9 +199,9 @@ fn removed_command_is_refused_on_every_way() {
                 panic!("{} ran in a script", line.request)
             };
             let error = String::from_utf8(error).unwrap();
-            let is_unknown = error.starts_with("ERR Unknown Redis command called from script");
+            let is_unavailable = error.starts_with("ERR This command is not allowed from script");
             let denied = error.starts_with("ERR ACL failure in script: User it has no permissions");
-            assert!(denied || is_unknown, "scripted {}: {error}", line.request);
+            assert!(denied || is_unavailable, "scripted {}: {error}", line.request);
             scripted_count += usize::from(denied);
         }
     }

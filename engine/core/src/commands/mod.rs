@@ -36,7 +36,6 @@ pub mod scope;
 #[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
-#[cfg(feature = "commands")]
 pub(crate) mod time_limit;
 
 use std::fmt;
@@ -53,6 +52,10 @@ use crate::job::Access;
 use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{KEY_BYTES_MAX, Key, Shard};
+
+/// The version of Redis that the server reports to clients and scripts. redis-py disables its client-side cache for
+/// earlier ones.
+pub const REDIS_VERSION: &str = "7.4.0";
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

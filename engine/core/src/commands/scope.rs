@@ -1,5 +1,6 @@
 //! The records that a transaction or a script may use, and the running of one request on them.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
@@ -8,6 +9,7 @@ use smallvec::SmallVec;
 #[cfg(feature = "commands")]
 use super::bits::Combined;
 use super::failure::Failure;
+use super::time_limit::TimeLimit;
 use super::{Command, Each, Flag, Run, text};
 use crate::account::Effort;
 use crate::error::Error;
@@ -48,6 +50,8 @@ pub struct TransactionScope<'s> {
     rights: Option<&'s dyn Rights>,
     /// The command that has begun the present script.
     script: Option<&'static Command>,
+    /// The time limit of the present script, which also applies within a request over many keys.
+    pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
     /// Whether a request may stop in the middle, to go on in a later step.
     pub(crate) may_pause: bool,
     pub(crate) memo: Memo,
@@ -84,6 +88,7 @@ impl<'s> TransactionScope<'s> {
             place,
             rights: None,
             script: None,
+            script_time_limit: None,
             may_pause: false,
             memo: Memo::default(),
             published: Vec::new(),
@@ -106,8 +111,31 @@ impl<'s> TransactionScope<'s> {
         (reply_bytes > max).then(text)
     }
 
+    /// Whether the user may send a request.
+    #[cfg(feature = "scripts")]
+    pub(crate) fn is_permitted(&self, command: &Command, words: &[&[u8]]) -> bool {
+        self.rights.is_none_or(|rights| rights.refusal(command, words).is_none())
+    }
+
+    /// The bytes of the values that the transaction holds until it commits.
+    #[cfg(feature = "scripts")]
+    pub(crate) fn write_set_bytes(&self) -> usize {
+        match &self.place {
+            Place::Core(shards) => shards.iter().map(Shard::write_set_bytes).sum(),
+            Place::Shard(shard) => shard.write_set_bytes(),
+        }
+    }
+
+    #[cfg(feature = "scripts")]
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        match &self.place {
+            Place::Core(shards) => shards.iter().next().map_or(0, Shard::value_bytes_max),
+            Place::Shard(shard) => shard.value_bytes_max(),
+        }
+    }
+
     /// The error if the present script may not send a request.
-    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<Failure> {
+    pub(crate) fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<Failure> {
         if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
@@ -208,6 +236,13 @@ impl<'s> TransactionScope<'s> {
     ) -> Result<(), Failure> {
         let first = memo.done_count;
         while memo.done_count < count {
+            if self
+                .script_time_limit
+                .as_ref()
+                .is_some_and(|it| it.is_reached(&**self.effort().clock()))
+            {
+                return Err(Failure::text("ERR the script takes too long"));
+            }
             let must_pause = memo.done_count > first && self.must_pause();
             let done = match must_pause {
                 true => Err(Failure::Store(Error::Busy)),
@@ -332,7 +367,6 @@ fn run_each(
     }
     let done = scope.do_parts(&mut memo, key_count, |scope, memo, at| {
         if let Some(overflow) = scope.overflow(out.len()) {
-            out.truncate(memo.reply_at);
             return Err(overflow);
         }
         let words = &words[1 + at * step..][..step];
@@ -348,7 +382,10 @@ fn run_each(
     });
     match (done, each) {
         (Err(Failure::Store(Error::Busy)), _) => return Err(Error::Busy),
-        (Err(failure), _) => Reply::new(out, protocol).error(failure),
+        (Err(failure), _) => {
+            out.truncate(memo.reply_at);
+            Reply::new(out, protocol).error(failure);
+        }
         (Ok(()), _) if memo.done_count < key_count => {}
         (Ok(()), Each::Count(_)) => Reply::new(out, protocol).integer(memo.counted),
         (Ok(()), Each::Set) => Reply::new(out, protocol).ok(),

@@ -201,7 +201,7 @@ impl<'a> Reply<'a> {
 
 /// Appends `value` like Redis 7.2: with the fewest digits that read back as the same number, and an
 /// exponent only for numbers that are long without it.
-fn write_double(out: &mut Vec<u8>, value: f64) {
+pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
     if value.is_nan() {
         return out.extend_from_slice(b"nan");
     }

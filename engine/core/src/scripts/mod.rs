@@ -1,4 +1,4 @@
-//! Scripts: EVAL and EVALSHA, as far as locks and rate limiters need them.
+//! Scripts: EVAL and EVALSHA.
 //!
 //! A script runs as one with all of its keys, like the requests between MULTI and EXEC ([`crate::transaction`]): its
 //! writes are only applied after it has ended successfully. So a script that takes too long, or has to wait for the

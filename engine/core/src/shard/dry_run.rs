@@ -171,6 +171,12 @@ impl Shard {
         }
     }
 
+    /// The bytes of the values in the open write set; 0 without one.
+    #[cfg(feature = "scripts")]
+    pub(crate) const fn write_set_bytes(&self) -> usize {
+        if let Some(Overlay::WriteSet(writes)) = &self.overlay { writes.bytes() } else { 0 }
+    }
+
     pub(crate) fn is_dry_run(&self) -> bool {
         matches!(self.overlay, Some(Overlay::DryRun(_)))
     }

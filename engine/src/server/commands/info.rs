@@ -4,14 +4,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use gridkv_core::acl::denied::Reason;
-use gridkv_core::commands::text;
+use gridkv_core::commands::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
 use gridkv_storage::LogStats;
 
 use super::TaskCall;
 use super::latency::{taken, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
-use super::session::REDIS_VERSION;
 use crate::metrics::{
     Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
 };

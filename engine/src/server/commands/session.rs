@@ -3,7 +3,7 @@
 use gridkv_core::acl::DEFAULT;
 use gridkv_core::acl::denied::Denied;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_word, text};
+use gridkv_core::commands::{REDIS_VERSION, integer, is_word, text};
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::resp::{Protocol, Reply};
 use rustix::time::{ClockId, clock_gettime};
@@ -15,9 +15,6 @@ use crate::runtime::CoreState;
 use crate::server::session::{Client, ReplyMode};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
-
-/// The Redis version with which this server claims to be compatible. redis-py keeps no near cache with an earlier one.
-pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
 /// `PING [message]`
 pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {

@@ -1,186 +1,89 @@
-//! The functions that scripts may use.
+//! Builds the global environment of scripts.
 //!
-//! They are listed, not excluded: a later version of the interpreter may bring others. All tables are read-only, since
-//! the scripts of all clients of a core share them. What is absent: files, the system, loading of code, the
-//! environments of functions, and whatever Lua 5.1 does not have.
-//!
-//! `string.find` is our own where it looks for plain text: the time that it takes is in proportion to the text.
+//! `prelude.luau` lists what scripts may use, so that a new version of the interpreter adds nothing by itself. This
+//! module passes it the native functions. All tables are read-only, because the clients of a core share them.
 
 use std::rc::Rc;
 
-use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
+use mlua::{Error, Function, IntoLuaMulti, Lua, Result, Table, Value};
 
-use super::budget::Budget;
-use super::data::libraries;
-use crate::scripts::cache::digest;
+use super::context::Context;
+use super::native::{Call, Natives, RESULT_COUNT_MAX, message_of};
+use super::{binary, json, msgpack, server, source};
 
-const GLOBALS: [&str; 18] = [
-    "assert",
-    "error",
-    "getmetatable",
-    "ipairs",
-    "next",
-    "pairs",
-    "pcall",
-    "rawequal",
-    "rawget",
-    "rawset",
-    "select",
-    "setmetatable",
-    "tonumber",
-    "tostring",
-    "type",
-    "unpack",
-    "xpcall",
-    "_VERSION",
-];
-
-const LIBRARIES: [(&str, &[&str]); 3] = [
-    (
-        "string",
-        &[
-            "byte", "char", "find", "format", "gmatch", "gsub", "len", "lower", "match", "rep",
-            "reverse", "sub", "upper",
-        ],
-    ),
-    ("table", &["concat", "foreach", "foreachi", "getn", "insert", "maxn", "remove", "sort"]),
-    (
-        "math",
-        &[
-            "abs", "acos", "asin", "atan", "atan2", "ceil", "cos", "cosh", "deg", "exp", "floor",
-            "fmod", "frexp", "huge", "ldexp", "log", "log10", "max", "min", "modf", "pi", "pow",
-            "rad", "random", "sin", "sinh", "sqrt", "tan", "tanh",
-        ],
-    ),
-];
-
-/// Characters that make a text a pattern.
-const SPECIALS: &[u8] = b"^$*+?.([%-";
-
-/// Makes a table read-only, and returns the metatable of tables that have its fields, too.
-fn behind(lua: &Lua, shared: Table) -> Result<Table> {
-    shared.set_readonly(true);
-    let behind = lua.create_table()?;
-    behind.raw_set("__index", shared)?;
-    behind.raw_set("__metatable", false)?;
-    behind.set_readonly(true);
-    Ok(behind)
+/// Returns the globals, and the function that runs a script: see the end of `prelude.luau`.
+pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Function)> {
+    let (natives, globals) = (Natives::new(lua, context)?, lua.create_table()?);
+    globals.raw_set("redis", server::library(lua, &natives)?)?;
+    globals.raw_set("cjson", json::library(lua, &natives)?)?;
+    globals.raw_set("cmsgpack", msgpack::library(lua, &natives)?)?;
+    globals.raw_set("bit", binary::bit_library(lua, &natives)?)?;
+    globals.raw_set("struct", binary::struct_library(lua, &natives)?)?;
+    natives.add(lua, &globals, "collectgarbage", collect_garbage)?;
+    let environment = globals.clone();
+    natives.add(lua, &globals, "loadstring", move |call| load_string(call, &environment))?;
+    let helpers =
+        lua.create_table_from([("call", server::call_function(lua, Rc::clone(context))?)])?;
+    helpers.raw_set("result_count_max", RESULT_COUNT_MAX)?;
+    natives.add(lua, &helpers, "find", find_plain)?;
+    natives.add(lua, &helpers, "clock", |call| Ok(call.context.cpu_time().as_secs_f64()))?;
+    natives.add(lua, &helpers, "randomseed", seed_random)?;
+    natives.add(lua, &helpers, "seeded_random", |call| Ok(next_random(call.context)))?;
+    let run =
+        lua.load(include_str!("prelude.luau")).set_name("=prelude").call((&globals, helpers))?;
+    Ok((globals, run))
 }
 
-/// The metatable of a script's global variables: behind them are those that all scripts share.
-pub(super) fn globals(lua: &Lua, budget: &Rc<Budget>, ask: Function) -> Result<Table> {
-    let (all, shared) = (lua.globals(), lua.create_table()?);
-    let redis = redis(lua, ask)?;
-    shared.raw_set("redis", &redis)?;
-    shared.raw_set("server", redis)?;
-    // They keep functions that scripts do not get by themselves.
-    let bits: Table = lua.load(include_str!("bits.luau")).set_name("=bits").call(())?;
-    let bits = ["bit", "struct"].map(|name| Ok((name, bits.raw_get::<Table>(name)?)));
-    let bits = bits.into_iter().collect::<Result<Vec<_>>>()?;
-    for (name, library) in bits.into_iter().chain(libraries(lua, budget)?) {
-        library.set_readonly(true);
-        shared.raw_set(name, library)?;
+/// `string.find` for plain text, in linear time. The interpreter's own is quadratic and cannot be interrupted.
+fn find_plain(call: &Call<'_>) -> Result<mlua::MultiValue> {
+    let (text, needle, first) = (call.string(1)?, call.string(2)?, call.integer_or(3, 1)?);
+    let (text, needle) = (text.as_bytes(), needle.as_bytes());
+    let distance = usize::try_from(first.unsigned_abs()).unwrap_or(usize::MAX);
+    let start =
+        if first < 0 { text.len().saturating_sub(distance) } else { distance.saturating_sub(1) };
+    let start = start.min(text.len());
+    match memchr::memmem::find(&text[start..], &needle) {
+        Some(at) => (start + at + 1, start + at + needle.len()).into_lua_multi(call.lua),
+        None => Value::Nil.into_lua_multi(call.lua),
     }
-    for name in GLOBALS {
-        shared.raw_set(name, all.raw_get::<Value>(name)?)?;
-    }
-    for (name, functions) in LIBRARIES {
-        // Changed in place, since the methods of strings are looked up there.
-        let library: Table = all.raw_get(name)?;
-        for (function, _) in library.pairs::<String, Value>().collect::<Result<Vec<_>>>()? {
-            if !functions.contains(&function.as_str()) {
-                library.raw_set(function, Value::Nil)?;
-            }
-        }
-        shared.raw_set(name, library)?;
-    }
-    let strings: Table = all.raw_get("string")?;
-    strings.raw_set("find", find(lua, strings.raw_get("find")?)?)?;
-    // Scripts share the source of these numbers, so none may choose what others get.
-    let math: Table = all.raw_get("math")?;
-    math.raw_set("randomseed", lua.create_function(|_, _: MultiValue| Ok(()))?)?;
-    for (name, _) in LIBRARIES {
-        shared.raw_get::<Table>(name)?.set_readonly(true);
-    }
-    behind(lua, shared)
 }
 
-/// `string.find`, which takes time in proportion to the text where the pattern is plain.
-fn find(lua: &Lua, by_pattern: Function) -> Result<Function> {
-    type Arguments = (LuaString, LuaString, Option<i64>, Option<Value>);
-    lua.create_function(move |lua, (text, pattern, first, plain): Arguments| {
-        let is_plain = !matches!(plain, None | Some(Value::Nil | Value::Boolean(false)));
-        if !is_plain && pattern.as_bytes().iter().any(|byte| SPECIALS.contains(byte)) {
-            return by_pattern.call::<MultiValue>((text, pattern, first));
-        }
-        let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-        let first = first.unwrap_or(1);
-        let distance = usize::try_from(first.unsigned_abs()).unwrap_or(usize::MAX);
-        let start = if first < 0 {
-            text.len().saturating_sub(distance)
-        } else {
-            distance.saturating_sub(1)
-        };
-        let found = text.get(start..).and_then(|rest| memchr::memmem::find(rest, &pattern));
-        match found {
-            Some(at) => (start + at + 1, start + at + pattern.len()).into_lua_multi(lua),
-            None => Value::Nil.into_lua_multi(lua),
-        }
-    })
+fn load_string(call: &Call<'_>, globals: &Table) -> Result<mlua::MultiValue> {
+    let text = call.string(1)?;
+    let name = if call.get(2).is_some() { call.string(2)? } else { text.clone() };
+    let name: Vec<u8> =
+        name.as_bytes().iter().copied().take_while(|it| *it != 0).take(256).collect();
+    match source::compile(call.lua, &text.as_bytes(), &String::from_utf8_lossy(&name), globals) {
+        Ok(function) => function.into_lua_multi(call.lua),
+        Err(error) => (Value::Nil, message_of(&error)).into_lua_multi(call.lua),
+    }
 }
 
-/// The table `redis`. `ask` runs a command: see `redis.luau`.
-fn redis(lua: &Lua, ask: Function) -> Result<Table> {
-    let (call, pcall): (Function, Function) =
-        lua.load(include_str!("redis.luau")).set_name("=redis").call(ask)?;
-    let helpers = lua.create_table_from([("call", call), ("pcall", pcall)])?;
-    for (name, field) in [("error_reply", "err"), ("status_reply", "ok")] {
-        let make = move |lua: &Lua, text: LuaString| {
-            let table = lua.create_table()?;
-            table.raw_set(field, text)?;
-            Ok(table)
-        };
-        helpers.raw_set(name, lua.create_function(make)?)?;
+fn collect_garbage(call: &Call<'_>) -> Result<Value> {
+    let option = call.get(1).map(|_| call.string(1)).transpose()?.map(|it| it.as_bytes());
+    match option.as_deref().unwrap_or(b"collect") {
+        b"count" => Ok(Value::Number(call.lua.used_memory() as f64 / 1_024.0)),
+        b"collect" => call.lua.gc_collect().map(|()| Value::Number(0.0)),
+        b"step" => call.lua.gc_step().map(Value::Boolean),
+        b"stop" | b"restart" | b"setpause" | b"setstepmul" => {
+            Err(Error::runtime("scripts share the garbage collector and cannot configure it"))
+        }
+        _ => Err(call.bad_argument(1, "invalid option")),
     }
-    let sha1 = |_: &Lua, text: LuaString| Ok(digest(&text.as_bytes()));
-    helpers.raw_set("sha1hex", lua.create_function(sha1)?)?;
-    // The log of scripts is not read, and all scripts replicate their writes.
-    for name in ["log", "replicate_commands", "setresp", "set_repl"] {
-        helpers.raw_set(name, lua.create_function(|_, _: MultiValue| Ok(true))?)?;
-    }
-    for (level, name) in
-        ["LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"].iter().enumerate()
-    {
-        helpers.raw_set(*name, level)?;
-    }
-    helpers.set_readonly(true);
-    Ok(helpers)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Seeds the generator of POSIX `srand48`, which Valkey uses, so that a seed gives the same sequence.
+fn seed_random(call: &Call<'_>) -> Result<()> {
+    let seed = call.integer(1)?.cast_unsigned() & 0xffff_ffff;
+    call.context.random_state.set(Some(seed << 16 | 0x330e));
+    Ok(())
+}
 
-    /// Scripts must not notice whose function it is.
-    #[test]
-    fn own_find_agrees_with_the_interpreters() {
-        let lua = Lua::new();
-        let original: Function =
-            lua.globals().get::<Table>("string").and_then(|it| it.get("find")).unwrap();
-        let own = find(&lua, original.clone()).unwrap();
-        let mut random = fastrand::Rng::with_seed(1);
-        let mut word = |len_max: usize| {
-            let len = random.usize(..=len_max);
-            (0..len).map(|_| ['a', 'b', '.', '%'][random.usize(..4)]).collect::<String>()
-        };
-        for number in 0..2_000_i64 {
-            let arguments = (word(9), word(3), number % 24 - 12, number % 3 != 0);
-            let found = |function: &Function| {
-                let found: Result<(Option<i64>, Option<i64>)> = function.call(arguments.clone());
-                // A pattern that is malformed is an error in both.
-                found.ok()
-            };
-            assert_eq!(found(&own), found(&original), "{arguments:?}");
-        }
-    }
+/// The next number from 0 to less than 1, or `None` if the script has set no seed.
+fn next_random(context: &Context) -> Option<f64> {
+    const MAX: u64 = (1 << 31) - 1;
+    let state =
+        context.random_state.get()?.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
+    context.random_state.set(Some(state));
+    Some(((state >> 17) % MAX) as f64 / MAX as f64)
 }

@@ -1,43 +1,48 @@
-//! Runs scripts in Luau, the dialect of Lua 5.1 that is made for code of strangers.
+//! Runs scripts in Luau, a dialect of Lua 5.1 that is designed for untrusted code.
 //!
-//! Lua 5.1 itself has had no release since 2012; what was found in it since has to be mended by each server that has
-//! it. Luau is kept up, accepts source text only, asks the host within loops, calls and patterns whether to go on, and
-//! can make tables read-only. Its differences that scripts can see are listed for users in `clients.md`.
+//! Lua 5.1 has had no release since 2012, so each server that embeds it must patch its vulnerabilities. Luau is
+//! maintained, can be interrupted within loops, calls and patterns, and has read-only tables.
+//!
+//! # Invariants
+//!
+//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in `clients.md`.
+//! - Nothing that a script does is visible to the next one, although they share the interpreter of their core.
+//! - A script that exceeds a limit fails, even if it catches the error.
 
-mod budget;
-mod data;
+mod binary;
+mod commands;
+mod context;
+mod json;
 mod library;
+mod msgpack;
+mod native;
+mod server;
+mod source;
+#[cfg(test)]
+mod tests;
 mod values;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use mlua::chunk::ChunkMode;
-use mlua::{
-    Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as Lued, VmState,
-};
-use scoped_tls_hkt::scoped_thread_local;
-use smallvec::SmallVec;
+use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 
-use self::budget::{Budget, TOO_MUCH_MEMORY};
-use self::values::{field, to_lua, words_of, write};
+use self::commands::Commands;
+use self::context::{Context, MEMORY_BYTES_MAX, TOO_MUCH_MEMORY};
+use self::native::{DIGIT_COUNT, OUT_OF_MEMORY, format_number, message_of, number_of, type_name};
+use self::server::{GARBAGE_BYTES_MAX, HOST, copy_in};
+use self::source::split_shebang;
+use self::values::{field, write};
 use super::Result;
+use super::cache::digest;
 use crate::clock::Clock;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{TransactionScope, run_request};
-use crate::commands::table::command_of;
-use crate::commands::{Command, Flag, text};
+use crate::commands::scope::TransactionScope;
+use crate::commands::text;
 use crate::error::Error;
-use crate::job::Access;
-use crate::resp::{Protocol, Reply, Value, parse_reply};
+use crate::resp::Reply;
 
-/// Limit for the memory of Lua on one core, in bytes.
-const MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Amount of garbage in bytes beyond which it is collected at once.
-const GARBAGE_BYTES_MAX: usize = 4 << 20;
-/// Longest script, in bytes: compiling it takes some 25 ms, in which nobody else is served.
-const SCRIPT_BYTES_MAX: usize = 256 << 10;
 /// Largest total length in bytes of the scripts that a core keeps compiled.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
@@ -45,185 +50,105 @@ thread_local! {
     static LUA: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-/// Runs a command for a script, and appends its reply in RESP2.
-type RunCommand<'a> = dyn FnMut(&[&[u8]], &mut Vec<u8>) + 'a;
-
-// Set while a script runs.
-scoped_thread_local!(static mut RUN_COMMAND: for<'a> &'a mut RunCommand<'a>);
-
 /// Lua on one core.
 struct Interpreter {
     lua: Lua,
-    /// Scripts are called through it, so that their errors stay values of Lua.
-    pcall: Function,
-    /// The globals of the running script, behind which are the read-only ones. They are emptied after each call.
+    /// Calls a script in protected mode: see the end of `prelude.luau`.
+    runner: Function,
+    /// Read-only while a script runs.
     globals: Table,
     /// `KEYS` and `ARGV`.
     names: [LuaString; 2],
-    /// Scripts by their text.
+    /// Scripts by their source, without the shebang.
     compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
-    budget: Rc<Budget>,
+    context: Rc<Context>,
 }
 
 fn failure(error: &mlua::Error) -> Failure {
-    match error {
-        mlua::Error::CallbackError { cause, .. } => failure(cause),
-        mlua::Error::RuntimeError(text) => failure_of(text),
-        mlua::Error::MemoryError(_) => failure_of(TOO_MUCH_MEMORY),
-        mlua::Error::SyntaxError { message, .. } => {
-            failure_of(&format!("ERR Error compiling script (new function): {message}"))
+    match (error, message_of(error)) {
+        (_, message) if message == OUT_OF_MEMORY => Failure::text(TOO_MUCH_MEMORY),
+        (mlua::Error::SyntaxError { .. }, message) => {
+            Failure::text(format!("ERR Error compiling script (new function): {message}"))
         }
-        other => failure_of(&other.to_string()),
+        (_, message) => Failure::text(format!("ERR {message}")),
     }
 }
 
-fn failure_of(text: &str) -> Failure {
-    // The location follows on further lines.
-    let first = text.lines().next().unwrap_or_default();
-    let has_code = first
-        .split(' ')
-        .next()
-        .is_some_and(|word| word.len() > 2 && word.bytes().all(|byte| byte.is_ascii_uppercase()));
-    Failure::text(if has_code { first.to_owned() } else { format!("ERR {first}") })
-}
-
-/// The failure of a script that has ended with an error: any value of Lua.
-fn failure_with(error: &Lued) -> mlua::Result<Failure> {
-    Ok(match error {
-        Lued::Error(error) => failure(error),
-        // The interpreter's own words, in which it tells a script that may catch it.
-        Lued::String(words) if *words == "not enough memory" => failure_of(TOO_MUCH_MEMORY),
-        Lued::String(words) => failure_of(&text(&words.as_bytes())),
-        Lued::Table(table) => match field(table, "err")? {
-            Some(words) => failure_of(&text(&words.as_bytes())),
-            None => failure_of("the script has ended with a table as its error"),
+/// The failure of a script that has raised `error`, which may be any value, in the given line.
+fn raised(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
+    let message = match (error, number_of(error)) {
+        (Value::Error(error), _) => return Ok(failure(error)),
+        (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
+            return Ok(Failure::text(TOO_MUCH_MEMORY));
+        }
+        (Value::String(message), _) => {
+            let message = text(&message.as_bytes());
+            format!(
+                "ERR {}",
+                message.replace("attempt to modify a readonly", "Attempt to modify a readonly")
+            )
+        }
+        (Value::Table(table), _) => match field(table, "err")? {
+            Some(message) => text(&message.as_bytes()),
+            None => "ERR unknown error".to_owned(),
         },
-        _ => failure_of("the script has ended with an error that is no text"),
-    })
+        (Value::Boolean(value), _) => format!("ERR {value}"),
+        (_, Some(number)) => format!("ERR {}", format_number(number, DIGIT_COUNT)),
+        _ => format!("ERR {}", type_name(error)),
+    };
+    Ok(Failure::text(match line {
+        Some(line) => format!("{message} script: {}, on @user_script:{line}.", digest(script)),
+        None => message,
+    }))
 }
 
 impl Interpreter {
     fn new(clock: &Rc<dyn Clock>) -> mlua::Result<Self> {
-        let lua = Lua::new_with(
-            StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::BIT,
-            LuaOptions::new(),
-        )?;
-        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let budget = Rc::new(Budget::new(clock));
-        let (pcall, globals) = (lua.globals().raw_get("pcall")?, lua.create_table()?);
-        let ask = ask_function(&lua, Rc::clone(&budget))?;
-        globals.set_metatable(Some(library::globals(&lua, &budget, ask)?))?;
+        let libraries =
+            StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::COROUTINE | StdLib::DEBUG;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        let context = Rc::new(Context::new(clock));
+        let (globals, runner) = library::environment(&lua, &context)?;
         let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
-        // Makes what is reached by other ways read-only, too, such as the methods of strings.
+        // Also protects what scripts reach by other ways, such as the metatable of strings.
         lua.sandbox(true)?;
-        let asked = Rc::clone(&budget);
-        lua.set_interrupt(move |_| asked.check_time().map(|()| VmState::Continue));
+        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+        let checked = Rc::clone(&context);
+        lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         Ok(Self {
             lua,
-            pcall,
+            runner,
             globals,
             names,
             compiled: BTreeMap::new(),
             compiled_bytes: 0,
-            budget,
+            context,
         })
     }
 
-    fn compile(&mut self, script: &[u8]) -> mlua::Result<Function> {
-        if let Some(function) = self.compiled.get(script) {
+    fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {
+        if let Some(function) = self.compiled.get(source) {
             return Ok(function.clone());
         }
-        if script.len() > SCRIPT_BYTES_MAX {
-            return Err(mlua::Error::runtime(format!(
-                "ERR a script has at most {SCRIPT_BYTES_MAX} bytes"
-            )));
-        }
-        // Bytecode is not checked by any Lua: whoever could send it could read and write the process' memory.
-        let (_, body) = flags(script)?;
-        let chunk = self.lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text);
-        let function = chunk.set_environment(self.globals.clone()).into_function()?;
-        if self.compiled_bytes + script.len() > COMPILED_BYTES_MAX {
+        let function = source::compile(&self.lua, source, "@user_script", &self.globals)?;
+        if self.compiled_bytes + source.len() > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.compiled_bytes = 0;
         }
-        self.compiled_bytes += script.len();
-        self.compiled.insert(script.into(), function.clone());
+        self.compiled_bytes += source.len();
+        self.compiled.insert(source.into(), function.clone());
         Ok(function)
     }
-}
 
-/// Makes values of Lua from this many bytes. Under a limit of memory mlua wraps each allocation in a protected call,
-/// which costs more than a short script. So the limit is lifted for values that cannot reach it.
-fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
-    if bytes > 4 << 10 || lua.used_memory() > GARBAGE_BYTES_MAX {
-        return make();
+    /// Sets `KEYS` and `ARGV`.
+    fn set_arguments(&self, values: [Value; 2]) -> mlua::Result<()> {
+        self.globals.set_readonly(false);
+        let set =
+            self.names.iter().zip(values).try_for_each(|(name, it)| self.globals.raw_set(name, it));
+        self.globals.set_readonly(true);
+        set
     }
-    lua.set_memory_limit(0)?;
-    let made = make();
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    made
-}
-
-/// The function behind `redis.call`.
-fn ask_function(lua: &Lua, budget: Rc<Budget>) -> mlua::Result<Function> {
-    let buffer = Cell::new(Vec::new());
-    lua.create_function(move |lua, words: MultiValue| {
-        let words = words_of(lua, words, &budget)?;
-        let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
-        let mut out = buffer.take();
-        RUN_COMMAND.with(|run| run(&words, &mut out));
-        let (value, bytes) =
-            parse_reply(&out).ok().flatten().expect("a command writes one whole reply");
-        out.clear();
-        out.shrink_to(4 << 10);
-        buffer.set(out);
-        match value {
-            // Neither takes memory of Lua.
-            Value::Integer(_) | Value::Null => Ok((to_lua(lua, value)?, None)),
-            Value::Error(ref text) => {
-                let failure = lua.create_string(text)?;
-                Ok((to_lua(lua, value)?, Some(failure)))
-            }
-            _ => Ok((copy_in(lua, bytes, || to_lua(lua, value))?, None)),
-        }
-    })
-}
-
-/// What the first line of a script says, such as `#!lua flags=no-writes`: whether it only reads. The script follows, with
-/// the end of that line, so that errors name the right lines.
-fn flags(script: &[u8]) -> mlua::Result<(bool, &[u8])> {
-    if !script.starts_with(b"#!") {
-        return Ok((false, script));
-    }
-    let end = memchr::memchr(b'\n', script);
-    let wrong = |text: &str| Err(mlua::Error::runtime(format!("ERR {text}")));
-    let Some(end) = end else { return wrong("Invalid script shebang") };
-    let (first, body) = script.split_at(end);
-    let first = text(first);
-    let mut words = first.split_ascii_whitespace();
-    match words.next() {
-        Some("#!lua") => {}
-        engine => {
-            let engine = engine.unwrap_or_default();
-            return wrong(&format!("Unexpected engine in script shebang: {engine}"));
-        }
-    }
-    let mut only_reads = false;
-    for word in words {
-        let Some(flags) = word.strip_prefix("flags=") else {
-            return wrong(&format!("Unknown lua shebang option: {word}"));
-        };
-        for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
-            match flag {
-                "no-writes" => only_reads = true,
-                // They allow what is allowed here, or does not occur.
-                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
-                _ => return wrong(&format!("Unexpected flag in script shebang: {flag}")),
-            }
-        }
-    }
-    Ok((only_reads, body))
 }
 
 /// Runs `work` with this core's interpreter.
@@ -236,24 +161,31 @@ fn with<T>(
             Some(interpreter) => interpreter,
             None => Interpreter::new(clock).map_err(|error| failure(&error))?,
         };
-        interpreter.budget.renew(clock);
-        let result = work(&mut interpreter);
-        interpreter.globals.clear().map_err(|error| failure(&error))?;
+        interpreter.context.reset(clock);
+        let result = work(&mut interpreter).map_err(|error| failure(&error));
+        let result =
+            interpreter.context.exceeded().map_or(result, |error| Err(Failure::text(error)));
         if interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
-            // Fails only if a finalizer does.
-            let _ = interpreter.lua.gc_collect();
+            let released = interpreter.set_arguments([Value::Nil, Value::Nil]);
+            // If that does not free the memory, the next script gets a new interpreter.
+            let is_collected = released.and_then(|()| interpreter.lua.gc_collect()).is_ok();
+            if !is_collected || interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
+                return result;
+            }
         }
-        // What is still there after that belongs to nobody: the next script gets a new interpreter.
-        if interpreter.lua.used_memory() <= GARBAGE_BYTES_MAX {
-            *place = Some(interpreter);
-        }
-        result.map_err(|error| failure(&error))
+        *place = Some(interpreter);
+        result
     })
 }
 
-/// Checks that a script can be compiled.
+/// Checks that a script can be compiled. That takes up to 25 ms for the longest script.
+///
+/// # Errors
+///
+/// The reply for an invalid shebang, a syntax error, or a script above 256 KiB.
 pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
-    with(clock, |interpreter| interpreter.compile(script).map(drop))
+    let (_, source) = split_shebang(script)?;
+    with(clock, |interpreter| interpreter.compile(source).map(drop))
 }
 
 /// Runs a script. Only its writes, and its reply or error, remain.
@@ -264,73 +196,26 @@ pub(super) fn run(
     arguments: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let (only_reads, _) = flags(script).map_err(|error| failure(&error))?;
-    let access = if only_reads { Access::Read } else { Access::Write };
-    let (clock, mut must_wait) = (Rc::clone(scope.effort().clock()), false);
-    let mut run_command = |words: &[&[u8]], out: &mut Vec<u8>| {
-        if let Err(failure) = ask(scope, keys, access, words, out) {
-            must_wait |= failure == Failure::Store(Error::Busy);
-            out.clear();
-            Reply::new(out, Protocol::Resp2).error(failure);
-        }
-    };
+    let (access, source) = split_shebang(script)?;
+    let clock = Rc::clone(scope.effort().clock());
+    let mut commands = Commands::new(scope, keys, access);
     let result = with(&clock, |interpreter| {
-        let script = interpreter.compile(script)?;
-        let Interpreter { lua, pcall, globals, names, budget, .. } = &*interpreter;
+        let function = interpreter.compile(source)?;
+        let Interpreter { lua, runner, context, .. } = &*interpreter;
+        let list = |words: &[&[u8]]| {
+            lua.create_sequence_from(words.iter().map(LuaString::wrap)).map(Value::Table)
+        };
         let bytes = keys.iter().chain(arguments).map(|word| word.len() + 1).sum();
-        copy_in(lua, bytes, || {
-            names.iter().zip([keys, arguments]).try_for_each(|(name, words)| {
-                globals.raw_set(name, lua.create_sequence_from(words.iter().map(LuaString::wrap))?)
-            })
-        })?;
-        let (is_done, value): (bool, Lued) =
-            RUN_COMMAND.set(&mut run_command, || pcall.call(script))?;
-        if is_done {
-            write(reply, &value, 0, budget).map(Ok)
+        copy_in(lua, bytes, || interpreter.set_arguments([list(keys)?, list(arguments)?]))?;
+        commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
+        let (has_succeeded, value, line): (bool, Value, _) =
+            HOST.set(&mut commands, || runner.call(function))?;
+        if has_succeeded {
+            write(reply, &value, 0, context).map(Ok)
         } else {
-            failure_with(&value).map(Err)
+            raised(script, &value, line).map(Err)
         }
     });
-    if must_wait { Err(Error::Busy.into()) } else { result? }
-}
-
-/// Runs a command for a script that may use `keys`, and appends the reply to `out`.
-fn ask(
-    scope: &mut TransactionScope<'_>,
-    keys: &[&[u8]],
-    access: Access,
-    words: &[&[u8]],
-    out: &mut Vec<u8>,
-) -> Result {
-    let Some(name) = words.first() else {
-        return Err(Failure::text(
-            "ERR Please specify at least one argument for this redis.call() call",
-        ));
-    };
-    if name.eq_ignore_ascii_case(b"time") {
-        let millis = scope.effort().clock().wall().as_millis();
-        let parts = [millis / 1_000, millis % 1_000 * 1_000];
-        let mut reply = Reply::new(out, Protocol::Resp2);
-        reply.array(2);
-        parts.iter().for_each(|part| reply.bulk(itoa::Buffer::new().format(*part).as_bytes()));
-        return Ok(());
-    }
-    let command = command_of(name, || words.get(1).copied());
-    let command: &'static Command = command
-        .filter(|command| command.runs_in_transaction())
-        .filter(|command| !matches!(command.name, "eval" | "eval_ro" | "gridkv|block"))
-        .ok_or_else(|| Failure::text("ERR Unknown Redis command called from script"))?;
-    if access == Access::Read && command.has(Flag::Write) {
-        let text = "ERR Write commands are not allowed from read-only scripts.";
-        return Err(Failure::text(text));
-    }
-    if !command.takes(words.len()) {
-        let text = "ERR Wrong number of args calling Redis command from script";
-        return Err(Failure::text(text));
-    }
-    if command.keys_of(words).iter().any(|key| !keys.contains(key)) {
-        let text = "ERR Script attempted to access a key that is not among its KEYS";
-        return Err(Failure::text(text));
-    }
-    Ok(run_request(command, words, scope, Protocol::Resp2, out)?)
+    commands.scope.script_time_limit = None;
+    if commands.must_wait { Err(Error::Busy.into()) } else { result? }
 }

@@ -1,96 +1,171 @@
-//! Converts between replies of commands and values of Lua, as Redis does.
+//! Converts between RESP replies and Lua values, with the rules of Valkey.
+//!
+//! | reply | Lua | | reply | Lua |
+//! |---|---|---|---|---|
+//! | null | `false`; `nil` in RESP3 | | map | `{map = {key = value}}` |
+//! | status, error | `{ok = text}`, `{err = text}` | | set | `{set = {member = true}}` |
+//! | integer, bulk string, array | number, string, sequence | | double, big number | `{double = 1.5}`, `{big_number = text}` |
+//! | boolean | boolean | | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
 
-use mlua::{BorrowedBytes, Error, Lua, LuaString, MultiValue, Result, Table, Value as Lued};
-use smallvec::SmallVec;
+use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as Lued};
 
-use super::budget::Budget;
-use crate::commands::text;
-use crate::resp::{Reply, Value};
+use super::context::Context;
+use super::native::{number_of, truncate};
+use crate::resp::{Protocol, Reply, Value};
 
 /// Largest depth of nested tables in the result of a script.
 const DEPTH_MAX: usize = 32;
+/// An upper bound for the framing of one reply element, in bytes.
+const FRAMING_BYTES: usize = 16;
 
-/// The words of a command: strings and numbers.
-pub(super) fn words_of(
-    lua: &Lua,
-    words: MultiValue,
-    budget: &Budget,
-) -> Result<SmallVec<[BorrowedBytes; 4]>> {
-    let wrong =
-        || Error::runtime("ERR Lua redis lib command arguments must be strings or integers");
-    let word = |word: Lued| {
-        let is_word = matches!(word, Lued::String(_) | Lued::Integer(_) | Lued::Number(_));
-        let word = if is_word { lua.coerce_string(word)? } else { None };
-        let word = word.ok_or_else(wrong)?.as_bytes();
-        budget.take_bytes(word.len())?;
-        Ok(word)
-    };
-    words.into_iter().map(word).collect()
+/// A table with one field.
+pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Lued> {
+    lua.create_table_from([(tag, value)]).map(Lued::Table)
 }
 
-/// Converts a reply for scripts.
-pub(super) fn to_lua(lua: &Lua, value: Value) -> Result<Lued> {
-    let table = |field: &str, text: &[u8]| -> Result<Lued> {
-        let table = lua.create_table()?;
-        table.raw_set(field, lua.create_string(text)?)?;
-        Ok(Lued::Table(table))
-    };
-    Ok(match value {
-        Value::Simple(text) => table("ok", &text)?,
-        Value::Error(text) => table("err", &text)?,
-        Value::Integer(number) => Lued::Integer(number),
-        Value::Bulk(bytes) => Lued::String(lua.create_string(bytes)?),
-        Value::Array(values) => {
-            let values = values.into_iter().map(|value| to_lua(lua, value));
-            Lued::Table(lua.create_sequence_from(values.collect::<Result<Vec<_>>>()?)?)
+/// Converts the reply to a command of a script.
+pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<Lued> {
+    let convert = |value| context.check().and_then(|()| to_lua(lua, value, context));
+    match value {
+        Value::Null if context.protocol.get() == Protocol::Resp3 => Ok(Lued::Nil),
+        Value::Null => Ok(Lued::Boolean(false)),
+        Value::Boolean(value) => Ok(Lued::Boolean(value)),
+        Value::Integer(number) => Ok(Lued::Number(number as f64)),
+        Value::Bulk(bytes) => lua.create_string(bytes).map(Lued::String),
+        Value::Simple(text) => tagged(lua, "ok", lua.create_string(text)?),
+        Value::Error(text) => tagged(lua, "err", lua.create_string(text)?),
+        Value::Double(number) => tagged(lua, "double", number),
+        Value::BigNumber(digits) => tagged(lua, "big_number", lua.create_string(digits)?),
+        Value::Verbatim(format, text) => {
+            let fields =
+                [("format", lua.create_string(format)?), ("string", lua.create_string(text)?)];
+            tagged(lua, "verbatim_string", lua.create_table_from(fields)?)
         }
-        // RESP2 has no other values.
-        _ => Lued::Boolean(false),
-    })
+        Value::Array(values) | Value::Push(values) => {
+            let table = lua.create_table_with_capacity(values.len(), 0)?;
+            (1..)
+                .zip(values)
+                .try_for_each(|(index, value)| table.raw_seti(index, convert(value)?))?;
+            Ok(Lued::Table(table))
+        }
+        Value::Map(pairs) => {
+            let table = lua.create_table()?;
+            pairs
+                .into_iter()
+                .try_for_each(|(key, value)| table.raw_set(convert(key)?, convert(value)?))?;
+            tagged(lua, "map", table)
+        }
+        Value::Set(members) => {
+            let table = lua.create_table()?;
+            members.into_iter().try_for_each(|member| table.raw_set(convert(member)?, true))?;
+            tagged(lua, "set", table)
+        }
+    }
 }
 
-/// Writes the result of a script, within the time and the memory that the script may take.
+/// Writes the result of a script, within its limits.
 pub(super) fn write(
     reply: &mut Reply<'_>,
     value: &Lued,
     depth: usize,
-    budget: &Budget,
+    context: &Context,
 ) -> Result<()> {
-    /// The shortest element of an array in RESP, in bytes.
-    const ELEMENT_BYTES_MIN: usize = 4;
-    if depth > DEPTH_MAX {
-        return Err(Error::runtime("ERR reached lua stack limit"));
-    }
+    context.count_output(FRAMING_BYTES)?;
     match value {
         Lued::Integer(number) => reply.integer(*number),
-        #[expect(clippy::cast_possible_truncation, reason = "Redis cuts fractions off, too")]
-        Lued::Number(number) => reply.integer(*number as i64),
+        Lued::Number(number) => reply.integer(truncate(*number)),
         Lued::String(bytes) => {
-            budget.take_bytes(bytes.as_bytes().len())?;
+            context.count_output(bytes.as_bytes().len())?;
             reply.bulk(&bytes.as_bytes());
         }
+        Lued::Boolean(value) if context.protocol.get() == Protocol::Resp3 => reply.boolean(*value),
         Lued::Boolean(true) => reply.integer(1),
-        Lued::Table(table) => {
-            budget.check_time()?;
-            if let Some(error) = field(table, "err")? {
-                reply.error(text(&error.as_bytes()));
-            } else if let Some(status) = field(table, "ok")? {
-                reply.simple(&text(&status.as_bytes()));
-            } else {
-                let values = table.sequence_values::<Lued>().collect::<Result<Vec<_>>>()?;
-                budget.take_bytes(values.len() * ELEMENT_BYTES_MIN)?;
-                reply.array(values.len());
-                for value in &values {
-                    write(reply, value, depth + 1, budget)?;
-                }
-            }
+        Lued::Table(_) if depth >= DEPTH_MAX => {
+            return Err(Error::runtime("reached lua stack limit"));
         }
+        Lued::Table(table) if write_scalar(reply, table, context)? => {}
+        Lued::Table(table) => write_aggregate(reply, table, depth + 1, context)?,
         _ => reply.null(),
     }
     Ok(())
 }
 
-/// The text in a field of a table, if there is one.
+/// Writes a table that stands for a single value. Returns false for other tables.
+fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Result<bool> {
+    let single_line = |text: &LuaString| {
+        let text = text.as_bytes();
+        context.count_output(text.len())?;
+        let line = text.iter().take_while(|byte| **byte != 0);
+        Ok::<Vec<u8>, Error>(
+            line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect(),
+        )
+    };
+    let mut write_line =
+        |kind: &[u8], text: &[u8]| reply.buffer().extend([kind, text, b"\r\n"].concat());
+    if let Some(error) = field(table, "err")? {
+        write_line(b"-", &single_line(&error)?);
+    } else if let Some(status) = field(table, "ok")? {
+        write_line(b"+", &single_line(&status)?);
+    } else if let Some(number) = number_of(&table.raw_get("double")?) {
+        reply.double(number);
+    } else if let Some(digits) = field(table, "big_number")? {
+        let digits = single_line(&digits)?;
+        match reply.protocol() {
+            Protocol::Resp2 => reply.bulk(&digits),
+            Protocol::Resp3 => reply.buffer().extend([b"(", &digits[..], b"\r\n"].concat()),
+        }
+    } else if let Lued::Table(verbatim) = table.raw_get("verbatim_string")?
+        && let (Some(format), Some(text)) =
+            (field(&verbatim, "format")?, field(&verbatim, "string")?)
+    {
+        let format = single_line(&format)?;
+        context.count_output(text.as_bytes().len())?;
+        reply.verbatim([0, 1, 2].map(|at| *format.get(at).unwrap_or(&b' ')), &text.as_bytes());
+    } else {
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+fn write_aggregate(
+    reply: &mut Reply<'_>,
+    table: &Table,
+    depth: usize,
+    context: &Context,
+) -> Result<()> {
+    let element = |reply: &mut Reply<'_>, value: &Lued| {
+        context.check().and_then(|()| write(reply, value, depth, context))
+    };
+    // The header has the length, which is known only afterwards. Moving the elements is cheaper than a second pass.
+    let (start, mut count) = (reply.buffer().len(), 0);
+    let header = if let Lued::Table(map) = table.raw_get("map")? {
+        for pair in map.pairs::<Lued, Lued>() {
+            let (key, value) = pair?;
+            element(reply, &key).and_then(|()| element(reply, &value))?;
+            count += 1;
+        }
+        Reply::map
+    } else if let Lued::Table(set) = table.raw_get("set")? {
+        for pair in set.pairs::<Lued, Lued>() {
+            element(reply, &pair?.0)?;
+            count += 1;
+        }
+        Reply::set
+    } else {
+        for value in table.sequence_values::<Lued>() {
+            element(reply, &value?)?;
+            count += 1;
+        }
+        Reply::array
+    };
+    let end = reply.buffer().len();
+    header(reply, count);
+    let written = &mut reply.buffer()[start..];
+    written.rotate_left(end - start);
+    Ok(())
+}
+
+/// The string in a field of a table, if there is one.
 pub(super) fn field(table: &Table, name: &str) -> Result<Option<LuaString>> {
     Ok(match table.raw_get(name)? {
         Lued::String(text) => Some(text),

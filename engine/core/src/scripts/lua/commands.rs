@@ -1,0 +1,197 @@
+//! Runs the commands of a script on the records of its transaction.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::context::MEMORY_BYTES_MAX;
+use crate::commands::failure::Failure;
+use crate::commands::scope::{TransactionScope, run_request};
+use crate::commands::table::command_of;
+use crate::commands::{Command, Flag, integer};
+use crate::error::Error;
+use crate::job::Access;
+use crate::resp::{Protocol, Reply};
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// Up to this many keys, a linear search is cheaper than building a set.
+const SEARCHED_KEY_COUNT_MAX: usize = 8;
+
+/// The keys that a script has declared.
+struct DeclaredKeys<'a, K: ?Sized> {
+    keys: &'a [&'a K],
+    /// Built at the first lookup if there are many keys.
+    sorted: Option<BTreeSet<&'a K>>,
+}
+
+impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
+    /// `O(log n)` comparisons, after `O(n log n)` in the first call.
+    fn contains(&mut self, key: &K) -> bool {
+        if self.keys.len() <= SEARCHED_KEY_COUNT_MAX {
+            return self.keys.contains(&key);
+        }
+        self.sorted.get_or_insert_with(|| self.keys.iter().copied().collect()).contains(key)
+    }
+}
+
+/// The commands of one run of a script.
+pub(super) struct Commands<'a, 's> {
+    pub(super) scope: &'a mut TransactionScope<'s>,
+    keys: DeclaredKeys<'a, [u8]>,
+    access: Access,
+    /// The result of `TIME`, which does not change during a script.
+    time: Option<Duration>,
+    /// The size that the write set of the transaction may reach, in bytes.
+    write_set_bytes_max: usize,
+    /// Whether a command needs a record that is not in memory. The script is then run again.
+    pub(super) must_wait: bool,
+}
+
+/// The interface of [`Commands`] for the interpreter, without its lifetimes.
+pub(super) trait Host {
+    /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script have become too
+    /// large.
+    fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
+
+    /// Whether the user may send a command. Fails if the command is unknown or has the wrong number of arguments.
+    fn is_permitted(&self, words: &[&[u8]]) -> Result<bool>;
+}
+
+impl<'a, 's> Commands<'a, 's> {
+    pub(super) fn new(
+        scope: &'a mut TransactionScope<'s>,
+        keys: &'a [&'a [u8]],
+        access: Access,
+    ) -> Self {
+        // A script can always rename or copy a value of the maximum size.
+        let own_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
+        let write_set_bytes_max = scope.write_set_bytes().saturating_add(own_bytes_max);
+        Self {
+            scope,
+            keys: DeclaredKeys { keys, sorted: None },
+            access,
+            time: None,
+            write_set_bytes_max,
+            must_wait: false,
+        }
+    }
+
+    fn run(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
+        let Some(name) = words.first() else {
+            return Err(Failure::text("ERR Please specify at least one argument for this call"));
+        };
+        let command = command_of(name, || words.get(1).copied());
+        let command = command.filter(|command| !command.has(Flag::Internal));
+        let command =
+            command.ok_or_else(|| Failure::text("ERR Unknown command called from script"))?;
+        if !command.takes(words.len()) {
+            return Err(Failure::text("ERR Wrong number of args calling command from script"));
+        }
+        if !command.runs_in_transaction() || command.is_script() {
+            return self.run_keyless(command, words, &mut Reply::new(out, protocol));
+        }
+        if self.access == Access::Read && command.has(Flag::Write) {
+            return Err(Failure::text(
+                "ERR Write commands are not allowed from read-only scripts.",
+            ));
+        }
+        if !command.keys_of(words).iter().all(|key| self.keys.contains(key)) {
+            return Err(Failure::text(
+                "ERR Script attempted to access a key that is not among its KEYS",
+            ));
+        }
+        Ok(run_request(command, words, self.scope, protocol, out)?)
+    }
+
+    /// Runs the commands that need neither a connection nor other cores.
+    fn run_keyless(&mut self, command: &Command, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+        if !matches!(command.name, "ping" | "echo" | "select" | "time") {
+            return Err(Failure::text("ERR This command is not allowed from script"));
+        }
+        if let Some(refusal) = self.scope.refusal(command, words) {
+            return Err(refusal);
+        }
+        match (command.name, &words[1..]) {
+            ("ping", []) => reply.simple("PONG"),
+            ("ping" | "echo", [message]) => reply.bulk(message),
+            ("select", [index]) if integer(index)? == 0 => reply.ok(),
+            ("select", _) => return Err(Failure::text("ERR DB index is out of range")),
+            ("time", _) => {
+                let time =
+                    self.time.get_or_insert_with(|| self.scope.effort().clock().since_epoch());
+                reply.array(2);
+                for part in [time.as_secs(), time.subsec_micros().into()] {
+                    reply.bulk(itoa::Buffer::new().format(part).as_bytes());
+                }
+            }
+            _ => return Err(Failure::Arity(command.name.to_owned())),
+        }
+        Ok(())
+    }
+}
+
+impl Host for Commands<'_, '_> {
+    fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
+        out.clear();
+        if let Err(failure) = self.run(words, protocol, out) {
+            self.must_wait |= failure == Failure::Store(Error::Busy);
+            out.clear();
+            Reply::new(out, protocol).error(failure);
+        }
+        self.scope.write_set_bytes() <= self.write_set_bytes_max
+    }
+
+    fn is_permitted(&self, words: &[&[u8]]) -> Result<bool> {
+        match words.first().and_then(|name| command_of(name, || words.get(1).copied())) {
+            Some(command) if command.takes(words.len()) => {
+                Ok(self.scope.is_permitted(command, words))
+            }
+            Some(_) => Err(Failure::text("ERR Wrong number of args for server.acl_check_cmd()")),
+            None => Err(Failure::text("ERR Invalid command passed to server.acl_check_cmd()")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::cmp::Ordering;
+
+    use super::*;
+
+    /// A key that counts its comparisons.
+    #[derive(Eq)]
+    struct Counted<'a>(usize, &'a Cell<usize>);
+
+    impl Ord for Counted<'_> {
+        fn cmp(&self, other: &Self) -> Ordering {
+            self.1.set(self.1.get() + 1);
+            self.0.cmp(&other.0)
+        }
+    }
+
+    impl PartialOrd for Counted<'_> {
+        fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+            Some(self.cmp(other))
+        }
+    }
+
+    impl PartialEq for Counted<'_> {
+        fn eq(&self, other: &Self) -> bool {
+            self.cmp(other).is_eq()
+        }
+    }
+
+    #[test]
+    fn key_checks_are_not_quadratic() {
+        const COUNT: usize = 5_000;
+        let comparisons = Cell::new(0);
+        let keys: Vec<_> =
+            (0..COUNT).map(|index| Counted(index * 7 % COUNT, &comparisons)).collect();
+        let keys: Vec<_> = keys.iter().collect();
+        let mut declared = DeclaredKeys { keys: &keys, sorted: None };
+        assert!(keys.iter().all(|key| declared.contains(key)));
+        assert!(!declared.contains(&Counted(COUNT, &comparisons)));
+        assert!(comparisons.get() < 100 * COUNT, "{}", comparisons.get());
+    }
+}

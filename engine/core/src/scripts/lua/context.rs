@@ -1,0 +1,119 @@
+//! The state of the running script that lives outside the interpreter: its limits, and the settings that it can change.
+//! All of it is reset for each script, because the clients of a core share one interpreter.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use mlua::{Error, Result};
+
+use crate::clock::Clock;
+use crate::commands::time_limit::TimeLimit;
+use crate::resp::Protocol;
+
+/// CPU time after which a script is aborted. The interpreter checks at each loop iteration, each call and within
+/// patterns; the work between two checks is bounded by the memory of a script.
+const TIME_MAX: Duration = Duration::from_millis(50);
+/// Limit for the memory of the interpreter of one core, and so for one string, in bytes.
+pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
+/// Largest total size in bytes of the arguments that a script passes to commands, and of its reply.
+const OUTPUT_BYTES_MAX: usize = 64 << 20;
+
+pub(super) const TOO_MUCH_MEMORY: &str = "ERR the script needs too much memory";
+const TOO_SLOW: &str = "ERR the script takes too long: nothing of it was done";
+
+#[derive(Debug)]
+pub(super) struct Context {
+    clock: RefCell<Rc<dyn Clock>>,
+    pub(super) time_limit: Rc<TimeLimit>,
+    output_bytes_left: Cell<usize>,
+    /// The limit that the script has exceeded. It fails with this error even if it catches it.
+    exceeded: Cell<Option<&'static str>>,
+    /// The protocol of the replies that the script receives (`redis.setresp`).
+    pub(super) protocol: Cell<Protocol>,
+    /// The state of `math.random` after `math.randomseed`.
+    pub(super) random_state: Cell<Option<u64>>,
+    /// The number of scripts that have begun.
+    pub(super) run_count: Cell<u64>,
+}
+
+impl Context {
+    pub(super) fn new(clock: &Rc<dyn Clock>) -> Self {
+        Self {
+            clock: RefCell::new(Rc::clone(clock)),
+            time_limit: Rc::new(TimeLimit::new(TIME_MAX)),
+            output_bytes_left: Cell::new(0),
+            exceeded: Cell::new(None),
+            protocol: Cell::new(Protocol::Resp2),
+            random_state: Cell::new(None),
+            run_count: Cell::new(0),
+        }
+    }
+
+    /// Called when a script begins.
+    pub(super) fn reset(&self, clock: &Rc<dyn Clock>) {
+        self.clock.replace(Rc::clone(clock));
+        self.time_limit.start(&**clock);
+        self.output_bytes_left.set(OUTPUT_BYTES_MAX);
+        self.exceeded.set(None);
+        self.protocol.set(Protocol::Resp2);
+        self.random_state.set(None);
+        self.run_count.set(self.run_count.get() + 1);
+    }
+
+    pub(super) fn cpu_time(&self) -> Duration {
+        self.clock.borrow().processor()
+    }
+
+    pub(super) fn exceeded(&self) -> Option<&'static str> {
+        self.exceeded.get()
+    }
+
+    /// Aborts the script: every later [`Context::check`] fails.
+    pub(super) fn abort(&self, error: &'static str) -> Error {
+        self.exceeded.set(self.exceeded.get().or(Some(error)));
+        Error::runtime(error)
+    }
+
+    /// Counts bytes that are copied out of the interpreter. Aborts the script beyond [`OUTPUT_BYTES_MAX`].
+    pub(super) fn count_output(&self, len: usize) -> Result<()> {
+        let left = self.output_bytes_left.get().checked_sub(len);
+        self.output_bytes_left.set(left.ok_or_else(|| self.abort(TOO_MUCH_MEMORY))?);
+        Ok(())
+    }
+
+    /// Fails if the script has exceeded a limit. Reads the coarse clock.
+    pub(super) fn check(&self) -> Result<()> {
+        match self.exceeded.get() {
+            Some(error) => Err(Error::runtime(error)),
+            None if self.time_limit.is_reached(&**self.clock.borrow()) => Err(self.abort(TOO_SLOW)),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Context::check`], for a function that is about to have a buffer of `len` bytes for its result.
+    pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
+        if len > MEMORY_BYTES_MAX { Err(self.abort(TOO_MUCH_MEMORY)) } else { self.check() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+
+    #[test]
+    fn limits_are_sticky_until_the_next_script() {
+        let step = Duration::from_millis(1);
+        let clock: Rc<dyn Clock> = Rc::new(ManualClock { step, ..ManualClock::default() });
+        let context = Context::new(&clock);
+        for _ in 0..2 {
+            context.reset(&clock);
+            assert_eq!((1..99).find(|_| context.check().is_err()), Some(50));
+            assert!(context.check().is_err(), "a script may catch the first error");
+            context.reset(&clock);
+            assert!(context.count_output(OUTPUT_BYTES_MAX).is_ok());
+            assert!(context.count_output(1).is_err() && context.check().is_err());
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The library `cjson`: JSON with the rules and error messages of Lua CJSON 2.1, which Valkey has.
+//!
+//! A strict JSON library does not fit: strings are arbitrary bytes, numbers are whatever `strtod` reads, and scripts
+//! match on the messages. Neither direction recurses, because 1,000 levels are allowed.
+
+mod decode;
+mod encode;
+
+use std::cell::Cell;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+
+use mlua::{IntoLua, Lua, Result, Table, Value};
+
+use super::native::{Call, DIGIT_COUNT, Natives};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Switch {
+    Off,
+    On,
+    /// Only for `encode_invalid_numbers`.
+    Null,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Settings {
+    converts_sparse_arrays: Switch,
+    sparse_ratio: usize,
+    sparse_safe_len: usize,
+    encode_depth_max: usize,
+    decode_depth_max: usize,
+    digit_count: usize,
+    /// Has no visible effect in Lua CJSON either.
+    keeps_buffer: Switch,
+    encodes_invalid_numbers: Switch,
+    decodes_invalid_numbers: Switch,
+}
+
+const DEFAULTS: Settings = Settings {
+    converts_sparse_arrays: Switch::Off,
+    sparse_ratio: 2,
+    sparse_safe_len: 10,
+    encode_depth_max: 1_000,
+    decode_depth_max: 1_000,
+    digit_count: DIGIT_COUNT,
+    keeps_buffer: Switch::On,
+    encodes_invalid_numbers: Switch::Off,
+    decodes_invalid_numbers: Switch::On,
+};
+
+const INT_MAX: usize = i32::MAX as usize;
+
+type Function = fn(&Call<'_>, &mut Settings) -> Result<Vec<Value>>;
+
+const FUNCTIONS: [(&str, Function); 9] = [
+    ("encode", |call, settings| Ok(vec![encode::encode(call, only_argument(call)?, settings)?])),
+    ("decode", |call, settings| {
+        only_argument(call)?;
+        Ok(vec![decode::decode(call, &call.string(1)?.as_bytes(), settings)?])
+    }),
+    ("encode_sparse_array", |call, settings| {
+        Ok(vec![
+            switch(call, &mut settings.converts_sparse_arrays, false)?,
+            integer(call, 2, &mut settings.sparse_ratio, 0..=INT_MAX)?,
+            integer(call, 3, &mut settings.sparse_safe_len, 0..=INT_MAX)?,
+        ])
+    }),
+    ("encode_max_depth", |call, it| {
+        Ok(vec![integer(call, 1, &mut it.encode_depth_max, 1..=INT_MAX)?])
+    }),
+    ("decode_max_depth", |call, it| {
+        Ok(vec![integer(call, 1, &mut it.decode_depth_max, 1..=INT_MAX)?])
+    }),
+    ("encode_number_precision", |call, it| {
+        Ok(vec![integer(call, 1, &mut it.digit_count, 1..=DIGIT_COUNT)?])
+    }),
+    ("encode_keep_buffer", |call, it| Ok(vec![switch(call, &mut it.keeps_buffer, false)?])),
+    ("encode_invalid_numbers", |call, it| {
+        Ok(vec![switch(call, &mut it.encodes_invalid_numbers, true)?])
+    }),
+    ("decode_invalid_numbers", |call, it| {
+        Ok(vec![switch(call, &mut it.decodes_invalid_numbers, false)?])
+    }),
+];
+
+/// Creates an instance of the library. Its settings last until the script that changes them ends.
+pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
+    let library = lua.create_table_from([("_NAME", "cjson"), ("_VERSION", "2.1.0")])?;
+    library.raw_set("null", Value::NULL)?;
+    let stored = Rc::new(Cell::new((0, DEFAULTS)));
+    for (name, function) in FUNCTIONS {
+        let stored = Rc::clone(&stored);
+        natives.add(lua, &library, name, move |call| {
+            let (run, (stored_run, settings)) = (call.context.run_count.get(), stored.get());
+            let mut settings = if stored_run == run { settings } else { DEFAULTS };
+            let results = function(call, &mut settings);
+            stored.set((run, settings));
+            results.map(mlua::MultiValue::from_vec)
+        })?;
+    }
+    let own = natives.clone();
+    natives.add(lua, &library, "new", move |call| self::library(call.lua, &own))?;
+    Ok(library)
+}
+
+fn only_argument<'a>(call: &'a Call<'_>) -> Result<&'a Value> {
+    let only = call.arguments.front().filter(|_| call.arguments.len() == 1);
+    only.ok_or_else(|| call.bad_argument(1, "expected 1 argument"))
+}
+
+/// Sets an integer setting if the argument is given, and returns it.
+fn integer(
+    call: &Call<'_>,
+    position: usize,
+    setting: &mut usize,
+    range: RangeInclusive<usize>,
+) -> Result<Value> {
+    if call.get(position).is_some() {
+        let problem = format!("expected integer between {} and {}", range.start(), range.end());
+        let value = usize::try_from(call.integer(position)?).ok().filter(|it| range.contains(it));
+        *setting = value.ok_or_else(|| call.bad_argument(position, &problem))?;
+    }
+    Ok(Value::Number(*setting as f64))
+}
+
+/// Sets a switch if the first argument is given, and returns it.
+fn switch(call: &Call<'_>, setting: &mut Switch, allows_null: bool) -> Result<Value> {
+    *setting = match call.get(1) {
+        None => *setting,
+        Some(Value::Boolean(true)) => Switch::On,
+        Some(Value::Boolean(false)) => Switch::Off,
+        Some(_) => match &*call.string(1)?.as_bytes() {
+            b"on" => Switch::On,
+            b"off" => Switch::Off,
+            b"null" if allows_null => Switch::Null,
+            _ => return Err(call.bad_argument(1, "invalid option")),
+        },
+    };
+    if *setting == Switch::Null {
+        "null".into_lua(call.lua)
+    } else {
+        Ok(Value::Boolean(*setting == Switch::On))
+    }
+}

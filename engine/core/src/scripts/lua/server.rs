@@ -1,0 +1,188 @@
+//! The native part of the table `redis`, also named `server`. `prelude.luau` adds the functions that are written in Lua.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use mlua::{BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as Lued};
+use scoped_tls_hkt::scoped_thread_local;
+use smallvec::SmallVec;
+
+use super::commands::Host;
+use super::context::{Context, MEMORY_BYTES_MAX, TOO_MUCH_MEMORY};
+use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of, truncate};
+use super::values::{tagged, to_lua};
+use crate::commands::{REDIS_VERSION, text};
+use crate::resp::reply::write_double;
+use crate::resp::{Protocol, Value, parse_reply};
+use crate::scripts::cache::digest;
+
+/// Amount of garbage in bytes beyond which it is collected after a script.
+pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
+/// Largest number of words of a command. Lua 5.1 can pass few more than [`RESULT_COUNT_MAX`].
+const WORD_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
+/// Longest message of `redis.log` that is logged, in bytes.
+const LOG_BYTES_MAX: usize = 1 << 10;
+
+// Set while a script runs.
+scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a));
+
+/// Creates Lua values from this many bytes. Under a memory limit mlua wraps each allocation in a protected call, which
+/// costs more than a short script. The limit is therefore lifted for values that cannot reach it.
+pub(super) fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
+    if bytes > 4 << 10 || lua.used_memory() > GARBAGE_BYTES_MAX {
+        return make();
+    }
+    lua.set_memory_limit(0)?;
+    let made = make();
+    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+    made
+}
+
+/// An argument of a command.
+enum Word {
+    String(BorrowedBytes),
+    Number(Vec<u8>),
+}
+
+impl Word {
+    fn of(value: &Lued) -> Option<Self> {
+        /// Valkey writes whole numbers up to this magnitude as integers.
+        const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
+        if let Lued::String(string) = value {
+            return Some(Self::String(string.as_bytes()));
+        }
+        let (number, mut digits) = (number_of(value)?, Vec::new());
+        if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
+            digits.extend(itoa::Buffer::new().format(truncate(number)).bytes());
+        } else {
+            write_double(&mut digits, number);
+        }
+        Some(Self::Number(digits))
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::String(bytes) => bytes,
+            Self::Number(digits) => digits,
+        }
+    }
+}
+
+/// Calls `visit` with the words of a command, or returns the error reply for invalid arguments.
+fn with_words<T>(
+    arguments: &MultiValue,
+    visit: impl FnOnce(&[&[u8]]) -> T,
+) -> std::result::Result<T, &'static str> {
+    if arguments.len() > WORD_COUNT_MAX {
+        return Err("ERR Too many arguments for a command in a script");
+    }
+    let words: Option<SmallVec<[Word; 4]>> = arguments.iter().map(Word::of).collect();
+    let words = words.ok_or("ERR Command arguments must be strings or integers")?;
+    Ok(visit(&words.iter().map(Word::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
+}
+
+/// The function behind `redis.call` and `redis.pcall`. It returns the reply, and whether that is an error.
+pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function> {
+    let buffer = Cell::new(Vec::new());
+    lua.create_function(move |lua, arguments: MultiValue| {
+        let mut out = buffer.take();
+        let called = with_words(&arguments, |words| {
+            context.count_output(words.iter().map(|word| word.len()).sum())?;
+            let fits = HOST.with(|host| host.call(words, context.protocol.get(), &mut out));
+            if fits { context.check() } else { Err(context.abort(TOO_MUCH_MEMORY)) }
+        });
+        match called {
+            Ok(result) => result?,
+            Err(error) => return Ok((tagged(lua, "err", error)?, true)),
+        }
+        let (value, bytes) =
+            parse_reply(&out).ok().flatten().expect("a command writes one whole reply");
+        out.clear();
+        out.shrink_to(4 << 10);
+        buffer.set(out);
+        let is_error = matches!(value, Value::Error(_));
+        let converted = match value {
+            // Neither takes memory of the interpreter.
+            Value::Integer(_) | Value::Null => to_lua(lua, value, &context),
+            _ => copy_in(lua, bytes, || to_lua(lua, value, &context)),
+        };
+        // mlua would raise a userdata, which the script could catch but not inspect.
+        converted.map(|value| (value, is_error)).map_err(|_| context.abort(TOO_MUCH_MEMORY))
+    })
+}
+
+/// The constants and native functions of the table.
+pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
+    let version =
+        REDIS_VERSION.split('.').flat_map(str::parse::<u32>).fold(0, |all, part| all << 8 | part);
+    let library = lua.create_table_from([
+        ("LOG_DEBUG", 0),
+        ("LOG_VERBOSE", 1),
+        ("LOG_NOTICE", 2),
+        ("LOG_WARNING", 3),
+        ("REPL_NONE", 0),
+        ("REPL_AOF", 1),
+        ("REPL_SLAVE", 2),
+        ("REPL_REPLICA", 2),
+        ("REPL_ALL", 3),
+        ("REDIS_VERSION_NUM", version),
+    ])?;
+    library.raw_set("REDIS_VERSION", REDIS_VERSION)?;
+    library.raw_set("SERVER_NAME", "gridkv")?;
+    natives.add(lua, &library, "sha1hex", |call| match call.arguments.len() {
+        1 => Ok(call.string(1).map_or_else(|_| digest(b""), |text| digest(&text.as_bytes()))),
+        _ => Err(Error::runtime("wrong number of arguments")),
+    })?;
+    natives.add(lua, &library, "setresp", |call| {
+        let protocol = match only_integer(call, "setresp")? {
+            2 => Protocol::Resp2,
+            3 => Protocol::Resp3,
+            _ => return Err(Error::runtime("RESP version must be 2 or 3.")),
+        };
+        call.context.protocol.set(protocol);
+        Ok(())
+    })?;
+    natives.add(lua, &library, "set_repl", |call| match only_integer(call, "set_repl")? {
+        0..=3 => Ok(()),
+        _ => Err(Error::runtime(
+            "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+        )),
+    })?;
+    natives.add(lua, &library, "acl_check_cmd", |call| {
+        let checked =
+            with_words(&call.arguments, |words| HOST.with(|host| host.is_permitted(words)));
+        let checked = checked.map_err(str::to_owned).and_then(|it| it.map_err(|it| it.to_string()));
+        checked.map_err(|error| Error::runtime(error.trim_start_matches("ERR ")))
+    })?;
+    natives.add(lua, &library, "log", log)?;
+    Ok(library)
+}
+
+fn only_integer(call: &Call<'_>, name: &str) -> Result<i64> {
+    match call.arguments.len() {
+        1 => Ok(call.integer(1).unwrap_or(0)),
+        _ => Err(Error::runtime(format!("server.{name}() requires one argument."))),
+    }
+}
+
+/// Logs at the debug level whatever level the script names, so that a client cannot flood the log of a node.
+fn log(call: &Call<'_>) -> Result<()> {
+    if call.arguments.len() < 2 {
+        return Err(Error::runtime("server.log() requires two arguments or more."));
+    }
+    let level = call
+        .integer(1)
+        .map_err(|_| Error::runtime("First argument must be a number (log level)."))?;
+    if !(0..=3).contains(&level) {
+        return Err(Error::runtime("Invalid log level."));
+    }
+    if tracing::enabled!(tracing::Level::DEBUG) {
+        let mut message = Vec::new();
+        for part in (2..=call.arguments.len()).flat_map(|position| call.string(position)) {
+            let free = LOG_BYTES_MAX.saturating_sub(message.len());
+            message.extend(part.as_bytes().iter().chain(b" ").take(free));
+        }
+        tracing::debug!(script_level = level, text = ?text(message.trim_ascii_end()), "redis.log");
+    }
+    Ok(())
+}

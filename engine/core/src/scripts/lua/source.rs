@@ -1,0 +1,103 @@
+//! The source text of a script: its shebang line, and the string escapes that Luau reads differently from Lua 5.1.
+
+use std::borrow::Cow;
+
+use mlua::chunk::ChunkMode;
+use mlua::{Error, Function, Lua, Table};
+
+use crate::commands::failure::Failure;
+use crate::commands::text;
+use crate::job::Access;
+
+/// Longest script, in bytes. Compiling it takes about 25 ms and cannot be interrupted.
+pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
+
+/// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the interpreter does not
+/// verify it, so it could read and write the memory of the process.
+pub(super) fn compile(
+    lua: &Lua,
+    source: &[u8],
+    name: &str,
+    globals: &Table,
+) -> mlua::Result<Function> {
+    if source.len() > SCRIPT_BYTES_MAX {
+        return Err(Error::runtime(format!("a script has at most {SCRIPT_BYTES_MAX} bytes")));
+    }
+    let source = without_new_escapes(source);
+    let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
+    chunk.set_environment(globals.clone()).into_function()
+}
+
+/// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the rest of the script
+/// from the end of that line on, so that line numbers are preserved.
+pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
+    if !script.starts_with(b"#!") {
+        return Ok((Access::Write, script));
+    }
+    let invalid = |text: &str| Err(Failure::text(format!("ERR {text}")));
+    let Some(end) = memchr::memchr(b'\n', script) else { return invalid("Invalid script shebang") };
+    let (first, body) = script.split_at(end);
+    let first = text(first);
+    let mut words = first.split_ascii_whitespace();
+    match words.next().unwrap_or_default() {
+        "#!lua" => {}
+        engine => return invalid(&format!("Unexpected engine in script shebang: {engine}")),
+    }
+    let mut access = Access::Write;
+    for word in words {
+        let Some(flags) = word.strip_prefix("flags=") else {
+            return invalid(&format!("Unknown lua shebang option: {word}"));
+        };
+        for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
+            match flag {
+                "no-writes" => access = Access::Read,
+                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                _ => return invalid(&format!("Unexpected flag in script shebang: {flag}")),
+            }
+        }
+    }
+    Ok((access, body))
+}
+
+/// In Lua 5.1 `\x`, `\u` and `\z` in a quoted string stand for these letters; in Luau they begin escapes. Removes the
+/// backslash. Linear in the length of the source.
+fn without_new_escapes(source: &[u8]) -> Cow<'_, [u8]> {
+    let is_new_escape = |rest: &[u8]| matches!(rest, [b'\\', b'x' | b'u' | b'z', ..]);
+    if !source.windows(2).any(is_new_escape) {
+        return Cow::Borrowed(source);
+    }
+    let (mut out, mut rest, mut quote) = (Vec::with_capacity(source.len()), source, None);
+    while let Some(first) = rest.first() {
+        let len = match (quote, rest) {
+            (Some(_), _) if is_new_escape(rest) => {
+                rest = &rest[1..];
+                1
+            }
+            (Some(_), [b'\\', _, ..]) => 2,
+            (Some(_), _) => {
+                quote = quote.filter(|quote| quote != first);
+                1
+            }
+            (None, [b'"' | b'\'', ..]) => {
+                quote = Some(*first);
+                1
+            }
+            (None, [b'-', b'-', comment @ ..]) => {
+                let line_len = || memchr::memchr2(b'\n', b'\r', comment).unwrap_or(comment.len());
+                2 + long_bracket_len(comment).unwrap_or_else(line_len)
+            }
+            (None, _) => long_bracket_len(rest).unwrap_or(1),
+        };
+        out.extend_from_slice(&rest[..len]);
+        rest = &rest[len..];
+    }
+    Cow::Owned(out)
+}
+
+/// The length of `[==[ ... ]==]` if `text` begins with one; all of `text` if it is not closed.
+fn long_bracket_len(text: &[u8]) -> Option<usize> {
+    let level = text.strip_prefix(b"[")?.iter().take_while(|byte| **byte == b'=').count();
+    let body = text[1 + level..].strip_prefix(b"[")?;
+    let close = [&b"]"[..], &text[1..=level], b"]"].concat();
+    Some(memchr::memmem::find(body, &close).map_or(text.len(), |at| at + 2 * close.len()))
+}

@@ -1,0 +1,161 @@
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::{ShardRange, TokenKey};
+use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
+
+use crate::account::Effort;
+use crate::clock::ManualClock;
+use crate::commands::scope::{TransactionScope, run_request};
+use crate::commands::table::find;
+use crate::error::Error;
+use crate::resp::Protocol;
+use crate::shard::{Shard, ShardOptions};
+
+const TOO_SLOW: &str = "-ERR the script takes too long: nothing of it was done|";
+const TOO_LARGE: &str = "-ERR the script needs too much memory|";
+
+/// A shard whose clock advances by `step` at each reading, and not otherwise.
+fn shard(step: Duration) -> Shard {
+    let token_key = TokenKey::new([1; TokenKey::BYTES]);
+    let store = MemoryStorage::new(&Options {
+        range: ShardRange::new(0, 1),
+        token_key: token_key.clone(),
+        disk: None,
+        memory_bytes_max: None,
+        eviction: Eviction::Refuse,
+        tombstones: Tombstones::Drop,
+        seed: 0,
+    });
+    let options = ShardOptions {
+        token_key,
+        durability: Durability::Commit,
+        value_bytes_max: 16 << 20,
+        longest_value: Arc::default(),
+        changed: Rc::default(),
+    };
+    let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
+    Shard::new(0, 1, Box::new(store), options, Effort::new(clock))
+}
+
+/// Runs a request, and returns its reply in the notation of `cases.txt`.
+fn send(shard: &mut Shard, protocol: Protocol, words: &[&str]) -> String {
+    let (words, mut out): (Vec<&[u8]>, _) =
+        (words.iter().map(|it| it.as_bytes()).collect(), Vec::new());
+    let command = find(words[0]).unwrap();
+    let run = |shard: &mut Shard| {
+        run_request(command, &words, &mut TransactionScope::shard(shard), protocol, &mut out)
+    };
+    shard.transaction::<_, Error>(run).unwrap();
+    let show = |byte: &u8| match byte {
+        32..127 => char::from(*byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    out.iter().map(show).collect::<String>().replace("\\x0d\\x0a", "|")
+}
+
+/// Runs a script with the keys `k0`, `k1`, ...
+fn eval(shard: &mut Shard, script: &str, key_count: usize) -> String {
+    let keys: Vec<String> = (0..key_count).map(|index| format!("k{index}")).collect();
+    let key_count = key_count.to_string();
+    let words: Vec<&str> =
+        ["EVAL", script, &key_count].into_iter().chain(keys.iter().map(|it| &it[..])).collect();
+    send(shard, Protocol::Resp2, &words)
+}
+
+#[test]
+fn scripts_reply_as_in_valkey() {
+    let lines =
+        include_str!("cases.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines: Vec<&str> = lines.collect();
+    let cases: Vec<_> = lines.chunk_by(|_, next| next.starts_with(' ')).collect();
+    assert!(cases.len() > 100);
+    for case in cases {
+        let script = case[0].trim_start_matches("~ ");
+        for (protocol, expected) in
+            [(Protocol::Resp2, case[1]), (Protocol::Resp3, case[case.len() - 1])]
+        {
+            let mut shard = shard(Duration::ZERO);
+            send(&mut shard, protocol, &["SET", "text", "text"]);
+            send(&mut shard, protocol, &["HSET", "hash", "a", "1"]);
+            let reply =
+                send(&mut shard, protocol, &["EVAL", script, "3", "none", "text", "hash", "0"]);
+            let compared = match reply.starts_with('-') {
+                true if script != case[0] => "-",
+                true => reply.trim_end_matches('|').split(" script: ").next().unwrap(),
+                false => &reply,
+            };
+            assert_eq!(compared, &expected[4..], "{script} in {protocol:?}");
+        }
+    }
+}
+
+#[test]
+fn error_names_the_script_and_line() {
+    let reply = eval(&mut shard(Duration::ZERO), "\n\nredis.call('nope')", 0);
+    let digest = crate::scripts::cache::digest(b"\n\nredis.call('nope')");
+    assert!(reply.ends_with(&format!(" script: {digest}, on @user_script:3.|")), "{reply}");
+}
+
+#[test]
+fn settings_end_with_their_script() {
+    let mut shard = shard(Duration::ZERO);
+    let probe = "return {cjson.encode(math.pi), redis.call('get', KEYS[1]) == false, #ARGV}";
+    let before = eval(&mut shard, probe, 1);
+    let change = "redis.setresp(3) cjson.encode_number_precision(1) math.randomseed(1) ARGV[1] = 1";
+    assert_eq!(eval(&mut shard, &format!("{change} return cjson.encode(math.pi)"), 0), "$1|3|");
+    assert_eq!(eval(&mut shard, probe, 1), before);
+    let draw = "return tostring(math.random())";
+    let mut draw_after_seeding = || [change, draw].map(|script| eval(&mut shard, script, 0));
+    assert_ne!(draw_after_seeding(), draw_after_seeding());
+}
+
+/// The time limit is 500 readings of the clock here. Each script does most of its work in one native call.
+#[test]
+fn time_limit_holds_within_native_calls() {
+    let mut shard = shard(Duration::from_micros(100));
+    for script in [
+        "redis.call('EXISTS', unpack(KEYS))",
+        "redis.pcall('MGET', unpack(KEYS))",
+        "redis.pcall('BITOP', 'OR', unpack(KEYS))",
+        "table.sort(KEYS)",
+        "table.sort(KEYS, rawequal)",
+        "table.foreachi(KEYS, getmetatable)",
+        "pcall(cjson.encode, KEYS)",
+        "cjson.decode('[' .. ('1,'):rep(#KEYS) .. '1]')",
+        "cmsgpack.pack(KEYS)",
+        "cmsgpack.unpack(('\\1'):rep(#KEYS))",
+        "struct.size(('b'):rep(#KEYS))",
+        "coroutine.resume(coroutine.create(function() for i = 1, #KEYS do end end))",
+    ] {
+        assert_eq!(eval(&mut shard, script, 3), "$-1|", "{script}");
+        assert_eq!(eval(&mut shard, script, 2_000), TOO_SLOW, "{script}");
+    }
+}
+
+#[test]
+fn writes_of_a_script_are_bounded() {
+    let mut shard = shard(Duration::ZERO);
+    let grow_each =
+        "for _, key in ipairs(KEYS) do pcall(redis.call, 'SETRANGE', key, 4e6, 'x') end return 1";
+    assert_eq!(eval(&mut shard, grow_each, 9), TOO_LARGE);
+    assert_eq!(send(&mut shard, Protocol::Resp2, &["EXISTS", "k0"]), ":0|");
+    assert_eq!(eval(&mut shard, grow_each, 8), ":1|");
+    // Only the last value of a key counts.
+    let rewrite = "for i = 1, 20 do redis.call('SETRANGE', KEYS[1], 4e6, i) end return 1";
+    assert_eq!(eval(&mut shard, rewrite, 1), ":1|");
+}
+
+#[test]
+fn library_output_is_bounded() {
+    let mut shard = shard(Duration::ZERO);
+    let setup = "local s = ('x'):rep(2^20) local t = {} for i = 1, 100 do t[i] = s end";
+    for call in ["cjson.encode, t", "cmsgpack.pack, t", "struct.pack, ('s'):rep(100), unpack(t)"] {
+        assert_eq!(
+            eval(&mut shard, &format!("{setup} pcall({call}) return 1"), 0),
+            TOO_LARGE,
+            "{call}"
+        );
+    }
+}

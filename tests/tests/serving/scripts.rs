@@ -1,0 +1,33 @@
+//! What scripts get from the node. The language and its libraries are tested in `engine/core/src/scripts/lua`.
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{ok, text};
+use gridkv_tests::node::Node;
+
+#[test]
+fn script_time_has_microseconds() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    let script = ["EVAL", "return redis.call('TIME')[2] % 1000", "0"];
+    assert!((0..100).any(|_| client.call(&script) != Value::Integer(0)));
+    node.stop();
+}
+
+#[test]
+fn script_can_check_its_rights() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    assert_eq!(client.ask("ACL SETUSER app on nopass +eval +set ~a*"), ok());
+    assert_eq!(client.ask("AUTH app x"), ok());
+    for (command, is_permitted) in
+        [("'SET', 'a', 1", true), ("'SET', 'b', 1", false), ("'GET', 'a'", false)]
+    {
+        let script = format!("return tostring(redis.acl_check_cmd({command}))");
+        assert_eq!(
+            text(&client.call(&["EVAL", &script, "0"])),
+            is_permitted.to_string(),
+            "{command}"
+        );
+    }
+    node.stop();
+}
