@@ -1,16 +1,21 @@
 #!/usr/bin/env python3
 """Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
 
-    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N]
+    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record]
 
 Each case begins with empty stores, and ends by reading all keys. The first difference that has no reason in KNOWN is
 shrunk to the fewest commands and words, and printed; the status is 1 then.
+
+Scripts are compared in three ways. The fixed ones of engine/core/src/scripts/lua/cases.txt run first; --record writes
+Valkey's replies into that file, for the test suite. Random scripts pass random Lua values through the libraries. And in
+some cases each command is sent by a script, with either protocol of redis.setresp.
 """
 
 import argparse
 import collections
 import contextlib
 import math
+import pathlib
 import random
 import re
 import shlex
@@ -20,6 +25,7 @@ import sys
 import tempfile
 import time
 
+SCRIPT_CASES = pathlib.Path(__file__).resolve().parents[2] / "engine/core/src/scripts/lua/cases.txt"
 KEYS = ["a", "b", "c", "{a}d", ""]
 # What the lower-case words of a form stand for.
 WORDS = {
@@ -35,6 +41,19 @@ WORDS = {
     "at": ["1", "4102444800", "4102444801", "0", "-1"],
     "ms": ["1", "4102444800000", "4102444800501", "0", "-1"],
     "pattern": ["*", "?", "[ab]", "[^a]*", "{*", "\\a", "[a-c]", ""],
+    "scalar": [
+        *"0 -tonumber('0') 1 -1 255 0.1+0.2 4.35*100 -2.5 1e-7 1e14 2^31 2^53 -2^60 1e300 1/0 true false cjson.null".split(),
+        *("''", "'a/b'", "'12'", "'0x1F'", "' 1e2'", r"'\0\r\n\255'", r"'\"%.'", "'[1,{}]'", "('x'):rep(40)", "ARGV[1]"),
+    ],
+    # One key each, because the order of keys differs.
+    "table": ["{}", "{$}", "{$, $, $}", "{a = $}", "{[2] = $}", "{[20] = $}", "{map = {a = $}}", "{set = {a = $}}"]
+    + ["{double = $}", "{ok = $}", "{err = $}", "{big_number = $}"],
+    "call": [
+        *("cjson.encode, $", "cjson.decode, $", "cmsgpack.pack, $, $", "redis.call, 'ECHO', $", "redis.sha1hex, $"),
+        *("function(v) return cjson.decode(cjson.encode(v)) end, $", "redis.error_reply, $", "tonumber, $", "type, $"),
+        *("function(v) return cmsgpack.unpack(cmsgpack.pack(v)) end, $", "table.concat, {$, $}", "string.format, '%s', $"),
+        *("bit.bxor, $, $", "bit.tohex, $", "struct.pack, '>dc0', $, $", "string.find, ARGV[1], $, 1, true"),
+    ],
     "script": [
         "return redis.call('GET', KEYS[1])",
         "return redis.call('SET', KEYS[1], ARGV[1], 'NX')",
@@ -90,6 +109,8 @@ FORMS = f"""
     HSETEX key [NX|XX] [FNX|FXX] [{EXPIRY}|KEEPTTL] FIELDS (1|2 field value) field value
     (PUBLISH key value|SPUBLISH key value|PUBSUB NUMSUB key|PUBSUB CHANNELS pattern|PUBSUB NUMPAT)
     EVAL script 1 key value
+    EVAL program 0 value
+    EVAL program 0 value
     (KEYS pattern|DBSIZE|ECHO value|PING|SELECT 0|FLUSHDB)
     (WATCH key|UNWATCH|EXEC|DISCARD)
 """.strip().splitlines()
@@ -174,8 +195,11 @@ KNOWN = {
     "INCRBYFLOAT takes no value above 1e308 here, and none in hexadecimal.": (
         lambda it: it.ours == "ERR value is not a valid float" and type(it.theirs) is bytes and is_exotic(it)
     ),
-    "A script's number 2^63 becomes the largest integer here, and the smallest there.": (
-        lambda it: it.words[0] == "EVAL" and type(it.ours) is list and (it.ours[0], it.theirs[0]) == (2**63 - 1, -(2**63))
+    "A script's number of 2^63 or more becomes the largest integer here, and the smallest there.": (
+        lambda it: repr(it.ours).replace(str(2**63 - 1), str(-(2**63))) == repr(it.theirs)
+    ),
+    "Lua 5.1's string.format cuts a short string at its first zero byte.": (
+        lambda it: it.words[0] == "EVAL" and "string.format, '%s', '\\0" in it.words[1]
     ),
     "WATCH within MULTI lets the transaction go on, as in Redis 8.": (
         lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
@@ -205,6 +229,18 @@ KNOWN = {
 }
 
 
+def draw_program(rng):
+    """A script that returns a random value, or the result of a library function for one."""
+
+    def expand(text, depth):
+        kind = lambda: "table" if depth < 3 and rng.random() < 0.3 else "scalar"
+        return re.sub(r"\$", lambda _: expand(rng.choice(WORDS[kind()]), depth + 1), text)
+
+    # Only the type of an error is compared, because the interpreters word their errors differently.
+    call = f"local ok, result = pcall({rng.choice(WORDS['call'])}) return {{ok, ok and result or type(result)}}"
+    return f"redis.setresp({rng.choice('23')}) " + expand(rng.choice([call, call, "return {$}"]), 0)
+
+
 def draw_command(rng):
     def choose(group):
         is_left_out = group[0][0] == "[" and rng.random() < 0.5
@@ -214,7 +250,7 @@ def draw_command(rng):
         if word == "ttl":
             # Far apart, so that GT and LT do not depend on the time between two commands.
             return rng.choice([str(rng.randrange(1, 10**6) * 10**5)] * 6 + ["0", "-1"])
-        return rng.choice(WORDS.get(word, [word]))
+        return draw_program(rng) if word == "program" else rng.choice(WORDS.get(word, [word]))
 
     words = [fill(word) for word in re.sub(r"[(\[](.*?)[)\]]", choose, rng.choice(FORMS)).split()]
     if rng.random() < 0.1 and words[0] != "EVAL":
@@ -236,6 +272,14 @@ def draw_case(rng):
     return case + [[name, key] for key in KEYS for name in ("GET", "HGETALL", "PTTL")]
 
 
+def as_script(words, protocol):
+    """The same command from a script, if scripts can send it."""
+    if re.fullmatch("EVAL|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
+        return words
+    script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
+    return ["EVAL", script, str(len(words)), *words, *words]
+
+
 class Server:
     """A server of its own, and a connection to it."""
 
@@ -254,16 +298,31 @@ class Server:
         self.replies = self.socket.makefile("rb")
 
     def run(self, case, protocol):
-        commands = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], *case]
+        """`protocol` is that of the connection; a second digit is that of scripts which send the commands."""
+        case = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
+        return self.send([["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"], *case], self.reply)[3:]
+
+    def send(self, commands, read):
         requests = (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words) for words in commands)
         self.socket.sendall("".join(requests).encode("latin-1"))
-        return [self.reply() for _ in commands][3:]
+        return [read() for _ in commands]
+
+    def raw_reply(self):
+        line = self.replies.readline()
+        count = int(line[1:]) if line[0] in b"$=*~%" else -1
+        if line[0] in b"$=" and count >= 0:
+            return line + self.replies.read(count + 2)
+        return line + b"".join(self.raw_reply() for _ in range(count * (2 if line[0] in b"%" else 1)))
 
     def reply(self):
         line = self.replies.readline().decode("latin-1")[:-2]
         kind, rest = line[0], line[1:]
         if kind == "$" and rest != "-1":
             return self.replies.read(int(rest) + 2)[:-2]
+        if kind == "=":
+            return (kind, self.replies.read(int(rest) + 2))
+        if kind == "~":
+            return {self.reply() for _ in range(int(rest))}
         if kind == "*" and rest != "-1":
             return [self.reply() for _ in range(int(rest))]
         if kind == "%":
@@ -285,8 +344,8 @@ def are_same(words, ours, theirs, seconds):
         if words[0].endswith(("TTL", "EXPIRETIME")):
             return all(are_same([words[0][1:]], *pair, seconds) for pair in zip(ours, theirs))
     if words[0] == "EVAL" and type(ours) is type(theirs) is Error:
-        # Valkey adds the place in the script.
-        return theirs.startswith(ours)
+        # Valkey 9.1 omits the digest of the script.
+        return ours.partition(" script: ")[0] == theirs.partition(" script: ")[0]
     if words[0] == "HRANDFIELD" and type(ours) is type(theirs) is bytes:
         return True
     if words[0].endswith(("TTL", "EXPIRETIME")) and type(ours) is type(theirs) is int and min(ours, theirs) > 0:
@@ -339,6 +398,37 @@ def shrink(case, differs):
         case = smaller
 
 
+def fixed_script_replies(server, line):
+    """The reply lines for one script of SCRIPT_CASES, in the notation of that file."""
+    replies = []
+    for protocol in "23":
+        setup = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], ["SET", "text", "text"], ["HSET", "hash", "a", "1"]]
+        call = ["EVAL", line.removeprefix("~ "), "3", "none", "text", "hash", "0"]
+        raw = server.send([*setup, call], server.raw_reply)[-1]
+        if raw.startswith(b"-"):
+            raw = b"-" if line.startswith("~ ") else raw.removesuffix(b"\r\n").partition(b" script: ")[0]
+        shown = "".join(chr(it) if 32 <= it < 127 else f"\\x{it:02x}" for it in raw.replace(b"\r\n", b"|"))
+        replies += [f"    {shown}"] if f"    {shown}" not in replies else []
+    return replies
+
+
+def compare_fixed_scripts(servers, records, counts):
+    lines, differences = [], []
+    for line in SCRIPT_CASES.read_text().splitlines():
+        if line.startswith(" "):
+            continue
+        lines.append(line)
+        if line and not line.startswith("#"):
+            ours, theirs = (fixed_script_replies(server, line) for server in servers)
+            lines += theirs
+            counts["fixed scripts compared"] += 1
+            differences += [f"{line}\nGridKV: {ours}\nValkey: {theirs}"] if ours != theirs else []
+    if records:
+        SCRIPT_CASES.write_text("\n".join(lines) + "\n")
+    if differences:
+        sys.exit("\n".join(differences) + f"\n{len(differences)} of {counts['fixed scripts compared']} scripts differ")
+
+
 def start(stack, gridkv, valkey):
     ours = [gridkv, "--listen", "unix:{}", "--admin", "off", "--storage", "memory", "--log", "error"]
     theirs = [valkey, "--unixsocket", "{}", "--port", "0", "--save", "", "--databases", "1"]
@@ -351,18 +441,21 @@ def main():
     parser.add_argument("valkey")
     parser.add_argument("--seconds", type=float, default=3600)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
+    parser.add_argument("--record", action="store_true")
     options = parser.parse_args()
     rng, counts = random.Random(options.seed), collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with contextlib.ExitStack() as stack:
         servers = start(stack, options.gridkv, options.valkey)
+        compare_fixed_scripts(servers, options.record, counts)
         end = time.monotonic() + options.seconds
         while time.monotonic() < end:
-            case, protocol = draw_case(rng), rng.choice("23")
+            case, protocol = draw_case(rng), rng.choice("23") + rng.choice(["", "", "2", "3"])
             if first := find_difference(servers, case, protocol, counts):
                 case = shrink(case, lambda it: find_difference(servers, it, protocol, counts))
                 words, ours, theirs, *_ = find_difference(servers, case, protocol, counts) or first
-                print(f"HELLO {protocol}", *map(shlex.join, case), sep="\n")
+                shown = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
+                print(f"HELLO {protocol[0]}", *map(shlex.join, shown), sep="\n")
                 sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, Valkey {theirs!r}")
     for what, count in counts.most_common():
         print(f"{count:>10}  {what}")

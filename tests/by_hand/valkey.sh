@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs Valkey's own tests of strings, counters, bits, expiry, keys, the protocol, transactions, hashes, pub/sub and
-# tracking against a node, and lists those that do not pass but for a reason that tests/by_hand/valkey.skipped names.
+# Runs Valkey's own tests of strings, counters, bits, expiry, keys, the protocol, transactions, hashes, pub/sub,
+# scripts and tracking against a node, and lists those that do not pass but for a reason that tests/by_hand/valkey.skipped names.
 #
 #   VALKEY=CHECKOUT tests/by_hand/valkey.sh [SUITE...]
 #
@@ -13,10 +13,10 @@ cd "$(dirname "$0")/../.."
 : "${VALKEY:?a checkout of Valkey is needed}"
 suites=("$@")
 # Their tests build on each other, or are made by loops.
-whole=(unit/type/hash unit/hashexpire unit/pubsub unit/pubsubshard unit/tracking)
+whole=(unit/type/hash unit/hashexpire unit/pubsub unit/pubsubshard unit/scripting unit/tracking)
 if [ ${#suites[@]} -eq 0 ]; then
     suites=(unit/type/string unit/type/incr unit/bitops unit/bitfield unit/expire unit/keyspace unit/protocol unit/multi)
-    suites+=("${whole[@]::4}")
+    suites+=("${whole[@]::5}")
     [ "${CORES:-}" != 1 ] || suites+=(unit/tracking)
 fi
 port=${PORT:-7399}
@@ -27,6 +27,9 @@ cp -r "$VALKEY/tests" "$place"
 sed -i -E 's/ r config set (hash-max|notify-keyspace-events|tracking-table)/ list \1/I; /^ *assert_equal . .get_keys_with_volatile_items/d' \
     "$place"/tests/unit/{type/hash,hashexpire,tracking}.tcl
 sed -i '1s/ external:skip//' "$place/tests/unit/pubsubshard.tcl"
+# Scripts run as EVAL only, not as functions, and under one of the two names of the API.
+sed -i -E 's/^foreach is_eval .*/foreach is_eval {1} {/; s/^(foreach script_compatibility_api) .*/\1 {redis} {/' \
+    "$place/tests/unit/scripting.tcl"
 grep -v '^#\|^$' tests/by_hand/valkey.skipped >"$place/skipped"
 "${GRIDKV:-${CARGO_TARGET_DIR:-target}/release/gridkv}" --listen "127.0.0.1:$port" --admin off --storage memory \
     --debug-commands true --log error ${CORES:+--cores "$CORES"} &
