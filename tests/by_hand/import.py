@@ -52,8 +52,7 @@ STRINGS_AND_HASHES = f"""
     HPEXPIRE key millis FIELDS 1 field (NX|GT)
     (HPERSIST|HGETDEL) key FIELDS 1 field
     HGETEX key ({EXPIRY}|PERSIST) FIELDS 1 field
-    HSETEX key [FNX|FXX] [{EXPIRY}] FIELDS 1 field value
-    HSETEX key FXX KEEPTTL FIELDS 1 field value
+    HSETEX key [FNX|FXX] [{EXPIRY}|KEEPTTL] FIELDS 1 field value
     HSETEX key FIELDS 1 field value ({EXPIRY})
     EVAL script 2 key key value
     RESTORE key (0|millis) payload [REPLACE]
@@ -125,6 +124,8 @@ class Server:
                     continue
                 times = self.call("HPEXPIRETIME", key, "FIELDS", len(pairs) // 2, *pairs[::2])
                 value = sorted(zip(pairs[::2], pairs[1::2], times))
+            elif kind == "none":
+                continue
             found[key] = (kind, self.call("PEXPIRETIME", key), value)
         return found
 

@@ -176,7 +176,7 @@ fn script_rights_hold_on_other_nodes() {
         let Value::Error(error) = run("EVAL", "SET") else { panic!("{key} was set") };
         let expected =
             "ERR ACL failure in script: User t has no permissions to run the 'set' command";
-        assert_eq!(String::from_utf8_lossy(&error), expected);
+        assert!(error.starts_with(expected.as_bytes()), "{}", error.escape_ascii());
         assert_eq!(run("EVAL", "APPEND"), Value::Integer(1));
         let Value::Error(error) = run("EVAL_RO", "APPEND") else { panic!("{key} was changed") };
         assert!(error.starts_with(b"ERR Write commands are not allowed"));

@@ -199,8 +199,8 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Appends `value` like Redis 7.2: with the fewest digits that read back as the same number, and an
-/// exponent only for numbers that are long without it.
+/// Appends `value` like Redis 7.2: a whole number up to 2^62 exactly; others with the fewest digits that read back as
+/// the same number, and an exponent only for numbers that are long without it.
 pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
     if value.is_nan() {
         return out.extend_from_slice(b"nan");
@@ -210,6 +210,10 @@ pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
     }
     if value.is_infinite() {
         return out.extend_from_slice(b"inf");
+    }
+    if value.fract() == 0.0 && value.abs() <= (1_u64 << 62) as f64 {
+        #[expect(clippy::cast_possible_truncation, reason = "it is whole and in range")]
+        return out.extend(itoa::Buffer::new().format(value.abs() as u64).bytes());
     }
     let scientific = format!("{:e}", value.abs());
     let (mantissa, exponent) =
@@ -322,7 +326,8 @@ mod tests {
             (100.0, "100"),
             (12345678.0, "12345678"),
             (1e7, "10000000"),
-            (1e8, "1e+8"),
+            (1e8, "100000000"),
+            (-(2_f64.powi(60)), "-1152921504606846976"),
             (1.5e8, "150000000"),
             (1e21, "1e+21"),
             (1.5e300, "1.5e+300"),

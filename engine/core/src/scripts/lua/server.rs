@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::commands::Host;
 use super::context::{Context, MEMORY_BYTES_MAX, TOO_MUCH_MEMORY};
-use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of, truncate};
+use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of};
 use super::values::{tagged, to_lua};
 use crate::commands::{REDIS_VERSION, text};
 use crate::resp::reply::write_double;
@@ -46,17 +46,12 @@ enum Word {
 
 impl Word {
     fn of(value: &Lued) -> Option<Self> {
-        /// Valkey writes whole numbers up to this magnitude as integers.
-        const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
         if let Lued::String(string) = value {
             return Some(Self::String(string.as_bytes()));
         }
-        let (number, mut digits) = (number_of(value)?, Vec::new());
-        if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
-            digits.extend(itoa::Buffer::new().format(truncate(number)).bytes());
-        } else {
-            write_double(&mut digits, number);
-        }
+        let mut digits = Vec::new();
+        // Adding 0 turns -0 into 0.
+        write_double(&mut digits, number_of(value)? + 0.0);
         Some(Self::Number(digits))
     }
 
