@@ -12,7 +12,7 @@ use crate::commands::time_limit::TimeLimit;
 use crate::resp::Protocol;
 
 /// CPU time after which a script is aborted. The interpreter checks at each loop iteration, each call and within
-/// patterns; the work between two checks is bounded by the memory of a script.
+/// patterns; the work between two checks is bounded only by the length of the script times that of its strings.
 const TIME_MAX: Duration = Duration::from_millis(50);
 /// Limit for the memory of the interpreter of one core, and so for one string, in bytes.
 pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;

@@ -211,7 +211,8 @@ pub(super) fn run(
         let (has_succeeded, value, line): (bool, Value, _) =
             HOST.set(&mut commands, || runner.call(function))?;
         if has_succeeded {
-            write(reply, &value, 0, context).map(Ok)
+            // It creates only the names of the fields that it looks up.
+            copy_in(lua, 0, || write(reply, &value, 0, context)).map(Ok)
         } else {
             raised(script, &value, line).map(Err)
         }

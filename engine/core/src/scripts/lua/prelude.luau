@@ -36,9 +36,12 @@ only(_G, "assert error gcinfo getmetatable ipairs next pairs rawequal rawget raw
 only(_G, "tonumber type xpcall", globals)
 globals._G, globals._VERSION = globals, "Lua 5.1"
 
+local json_null = globals.cjson.null
 function globals.tostring(...)
     if needs_rounding((...)) then
         return format("%.14g", (...))
+    elseif rawequal((...), json_null) then
+        return "userdata: (nil)"
     end
     return checked(pcall(tostring, ...))
 end
