@@ -25,6 +25,7 @@ macro_rules! links {
 [lost]: crate::guide::cluster#good-to-know
 [security]: crate::guide::cluster#security
 [transports]: crate::guide::transports
+[scripts]: crate::guide::clients#scripts
 [users]: crate::guide::clients#users-and-passwords
 [`Batch`]: crate::Batch
 [`Builder::listen`]: crate::Builder::listen

@@ -26,7 +26,7 @@ impl Clock for SystemClock {
     }
 
     fn since_epoch(&self) -> Duration {
-        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+        since_epoch()
     }
 
     fn monotonic(&self) -> Duration {

@@ -192,10 +192,6 @@ fn endless_script_is_aborted_without_effect() {
             "ERR the script takes too long",
         ),
         ("for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end", "ERR the script takes too long"),
-        (
-            "local s = ('x'):rep(1e7) return {s, s, s, s, s, s, s}",
-            "ERR the script needs too much memory",
-        ),
         ("local t = {} while true do t[#t + 1] = string.format('%s', #t) end", "ERR the script "),
         ("local s = 'x' while true do s = s .. s end", "ERR the script needs too much memory"),
         (

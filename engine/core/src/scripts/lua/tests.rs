@@ -158,4 +158,5 @@ fn library_output_is_bounded() {
             "{call}"
         );
     }
+    assert_eq!(eval(&mut shard, &format!("{setup} return t"), 0), TOO_LARGE);
 }

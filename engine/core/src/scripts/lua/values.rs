@@ -158,6 +158,7 @@ fn write_aggregate(
         }
         Reply::array
     };
+    context.check()?;
     let end = reply.buffer().len();
     header(reply, count);
     let written = &mut reply.buffer()[start..];
