@@ -185,7 +185,7 @@ impl Import {
             }
             Err(reason) => self.skip_key(&key, "not reproducible", &reason),
             Ok(Value::Other(kind)) => {
-                self.skip_key(&key, kind, &format!("unsupported type: {kind}"))
+                self.skip_key(&key, kind, &format!("unsupported type: {kind}"));
             }
             Ok(_) if key.len() > KEY_BYTES_MAX => {
                 self.skip_key(&key, "too large", &format!("the key exceeds {KEY_BYTES_MAX} bytes"));

@@ -13,12 +13,14 @@ fn bits(call: &Call<'_>, position: usize) -> Result<i32> {
 }
 
 pub(super) fn bit_library(lua: &Lua, natives: &Natives) -> Result<Table> {
-    type Named<F> = (&'static str, F);
-    let unary: [Named<fn(i32) -> i32>; 3] =
+    type Unary = fn(i32) -> i32;
+    type Fold = fn(i32, i32) -> i32;
+    type Shift = fn(i32, u32) -> i32;
+    let unary: [(&str, Unary); 3] =
         [("tobit", |a| a), ("bnot", |a| !a), ("bswap", i32::swap_bytes)];
-    let folds: [Named<fn(i32, i32) -> i32>; 3] =
+    let folds: [(&str, Fold); 3] =
         [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
-    let shifts: [Named<fn(i32, u32) -> i32>; 5] = [
+    let shifts: [(&str, Shift); 5] = [
         ("lshift", |a, count| a << count),
         ("rshift", |a, count| (a.cast_unsigned() >> count).cast_signed()),
         ("arshift", |a, count| a >> count),

@@ -49,7 +49,7 @@ fn pack_value(call: &Call<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -
             out.extend_from_slice(&text.as_bytes());
         }
         (Value::Table(table), _) if depth < PACK_DEPTH_MAX => {
-            pack_table(call, table, depth + 1, out)?
+            pack_table(call, table, depth + 1, out)?;
         }
         _ => written(encode::write_nil(out)),
     }

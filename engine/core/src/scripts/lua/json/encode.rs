@@ -48,7 +48,7 @@ impl Encoder<'_> {
             (_, Some(number)) => self.number(number)?,
             (Value::String(text), _) => self.string(&text.as_bytes())?,
             (Value::Boolean(value), _) => {
-                self.out.extend(if *value { "true" } else { "false" }.bytes())
+                self.out.extend(if *value { "true" } else { "false" }.bytes());
             }
             (Value::Table(table), _) => self.open(table)?,
             _ if value.is_nil() || value.is_null() => self.out.extend(b"null"),
@@ -148,7 +148,7 @@ impl Encoder<'_> {
                     b'\n' => self.out.extend(b"\\n"),
                     b'\r' => self.out.extend(b"\\r"),
                     ..0x20 | 0x7f => {
-                        self.out.extend([b'\\', b'u', b'0', b'0', hex(byte >> 4), hex(byte & 15)])
+                        self.out.extend([b'\\', b'u', b'0', b'0', hex(byte >> 4), hex(byte & 15)]);
                     }
                     _ => self.out.push(byte),
                 }
