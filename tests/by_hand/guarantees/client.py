@@ -1,0 +1,178 @@
+"""The client side of the harness: assertions, polling, a RESP2 client and background load."""
+
+import socket
+import threading
+import time
+
+DEADLINE = 60  # Seconds. Only a server that is stuck reaches it.
+
+
+class Failure(Exception):
+    """A promise does not hold, or the check could not reach the state that it tests."""
+
+
+class Skip(Exception):
+    """The check cannot run here."""
+
+
+def expect(condition, message):
+    if not condition:
+        raise Failure(message)
+
+
+def expect_none(violations, what):
+    violations = list(violations)
+    expect(not violations, f"{len(violations)} {what}, such as {str(violations[:2])[:300]}")
+
+
+def until(condition, what, deadline=DEADLINE):
+    """Polls until `condition` returns a true value, and returns that value."""
+    end = time.monotonic() + deadline
+    while not (result := condition()):
+        expect(time.monotonic() < end, f"waited {deadline} s for {what}")
+        time.sleep(0.05)
+    return result
+
+
+class Error(str):
+    """An error reply. A connection that breaks after a request was sent counts as UNKNOWN."""
+
+
+def failed(reply):
+    return isinstance(reply, Error)
+
+
+def unknown(reply):
+    return failed(reply) and reply.startswith("UNKNOWN")
+
+
+def refused(reply):
+    """Whether the reply says that the write is not applied, now or later."""
+    return failed(reply) and not unknown(reply)
+
+
+def at(level, *command):
+    return ("GRIDKV", "WITH", level, *command)
+
+
+class Client:
+    """One connection, opened on demand. Errors are returned as values."""
+
+    def __init__(self, node):
+        self.node, self.socket, self.reader = node, None, None
+
+    def close(self):
+        if self.socket:
+            self.reader.close()
+            self.socket.close()
+        self.socket = None
+
+    def send(self, commands):
+        if not self.socket:
+            self.socket = socket.create_connection(("127.0.0.1", self.node.port), DEADLINE)
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.reader = self.socket.makefile("rb")
+        text = (f"*{len(words)}\r\n" + "".join(f"${len(str(w))}\r\n{w}\r\n" for w in words) for words in commands)
+        self.socket.sendall("".join(text).encode("latin-1"))
+
+    def read(self):
+        line = self.reader.readline().decode("latin-1")
+        if not line.endswith("\r\n"):
+            raise ConnectionError("closed by the server")
+        kind, rest = line[0], line[1:-2]
+        if kind in "+-:":
+            return {"+": str, "-": Error, ":": int}[kind](rest)
+        if int(rest) < 0:
+            return None
+        if kind == "*":
+            return [self.read() for _ in range(int(rest))]
+        data = self.reader.read(int(rest) + 2)
+        if len(data) < int(rest) + 2:
+            raise ConnectionError("closed by the server")
+        return data[:-2].decode("latin-1")
+
+    def pipeline(self, commands):
+        commands, replies = list(commands), []
+        try:
+            self.send(commands)
+            while len(replies) < len(commands):
+                replies.append(self.read())
+        except TimeoutError:
+            raise Failure(f"{self.node} did not answer {str(commands[len(replies)])[:80]} in {DEADLINE} s") from None
+        except OSError as error:
+            outcome = Error(f"{'UNKNOWN' if self.socket else 'UNSENT'} connection: {error}")
+            replies += [outcome] * (len(commands) - len(replies))
+            self.close()
+        return replies
+
+    def __call__(self, *command):
+        return self.pipeline([command])[0]
+
+    def retry(self, commands):
+        """Repeats each of these idempotent commands until it succeeds, and returns the replies."""
+        commands, end = list(commands), time.monotonic() + DEADLINE
+        replies = [Error()] * len(commands)
+        while pending := [i for i, reply in enumerate(replies) if failed(reply)][:200]:
+            for i, reply in zip(pending, self.pipeline(commands[i] for i in pending)):
+                replies[i] = reply
+                expect(not failed(reply) or time.monotonic() < end, f"{self.node}: {str(commands[i])[:80]}: {reply}")
+            if any(failed(replies[i]) for i in pending):
+                time.sleep(0.05)
+        return replies
+
+    def must(self, *command):
+        return self.retry([command])[0]
+
+    def write(self, prefix, count, value="v"):
+        """Writes `count` keys and returns them with their values."""
+        data = {f"{prefix}:{i}": f"{value}{i}" for i in range(count)}
+        self.retry(("SET", key, value) for key, value in data.items())
+        return data
+
+    def values(self, keys, level="quorum"):
+        return dict(zip(keys, self.retry(at(level, "GET", key) for key in keys)))
+
+    def messages_until(self, last):
+        """Reads the payloads of pub/sub messages, up to the first for which `last` is true."""
+        payloads = []
+        try:
+            while not last(payload := self.read()[-1]):
+                payloads.append(payload)
+        except OSError as error:
+            raise Failure(f"a subscriber at {self.node} got {len(payloads)} messages, then: {error}") from None
+        return payloads
+
+
+class Load:
+    """Calls `step(worker, iteration)` in a loop on each of several threads, for the duration of a `with` block."""
+
+    def __init__(self, step, workers=4):
+        self.step, self.counts, self.errors, self.stopping = step, [0] * workers, [], False
+        self.threads = [threading.Thread(target=self.run, args=(w,), daemon=True) for w in range(workers)]
+
+    def run(self, worker):
+        try:
+            while not self.stopping:
+                self.step(worker, self.counts[worker])
+                self.counts[worker] += 1
+        except Exception as error:
+            self.errors.append(error)
+
+    def advance(self, steps=20):
+        """Waits until every worker has completed this many further steps."""
+        goals = [count + steps for count in self.counts]
+        until(lambda: self.errors or all(c >= g for c, g in zip(self.counts, goals)), "every client to make progress")
+        if self.errors:
+            raise self.errors[0]
+
+    def __enter__(self):
+        for thread in self.threads:
+            thread.start()
+        return self
+
+    def __exit__(self, kind, *_):
+        self.stopping = True
+        for thread in self.threads:
+            thread.join(1 if kind else None)
+        if self.errors and not kind:
+            raise self.errors[0]

@@ -1,0 +1,200 @@
+"""The section "Clusters" of GUARANTEES.md. The module `reads` checks read leases."""
+
+import re
+import tarfile
+import time
+
+from client import Load, Skip, at, expect, expect_none, until
+from harness import PORTS, REPOSITORY, check
+
+
+@check()
+def one_member_list_per_epoch(cluster):
+    """All members agree on one list of members at a time."""
+    nodes, lists = cluster.start(), {}
+
+    def observe(worker, _):
+        text = nodes[worker].cli("status")[1]
+        if epoch := re.search(r"\bepoch (\d+)", text):
+            members = frozenset(re.findall(r"^(n\d+)\*? +(?!left|no member)", text, re.M))
+            lists.setdefault(int(epoch[1]), set()).add(members)
+
+    with Load(observe, workers=2) as load:
+        nodes[2].pause()
+        for seed in nodes[:2]:  # Two concurrent joins through different members.
+            cluster.add().start(join=seed.address)
+        time.sleep(1)
+        cluster.revive()
+        expect(nodes[2].cli("leave")[0] == 0, "`gridkv leave` failed")
+        cluster.nodes.remove(nodes[2])
+        cluster.settle()
+        load.advance(2)
+    expect(len(lists) > 2, f"only the epochs {list(lists)} were observed")
+    expect_none((item for item in lists.items() if len(item[1]) > 1), "epochs have several member lists")
+    placements = [[(*span, set(replicas)) for *span, replicas in node.placement()] for node in cluster.nodes]
+    expect(all(placement == placements[0] for placement in placements), "members place slots differently")
+
+
+@check(storage=["file"])
+def recovering_node_does_not_count(cluster):
+    """A node that has lost data counts for no read before it has it again."""
+    cluster.create()[0].options["storage"] = "memory"
+    erased = cluster.start()[0]
+    lagging, holder = next(set(r) - {erased} for *_, r in erased.placement() if erased in r and len(r) == 3)
+    lagging.kill()
+    data = holder.client.write("k", 300)
+    cluster.kill(cluster.live())
+    for node in cluster.nodes:
+        if node is not holder:
+            node.start()
+    live = cluster.live()
+    until(lambda: all(node.metric("cluster_members_alive") == len(live) for node in live), "the nodes to meet")
+    end = time.monotonic() + 3  # The only up-to-date replica stays down for this long.
+    while time.monotonic() < end:
+        for node, level in (erased, "quorum"), (lagging, "quorum"), (lagging, "linearizable"):
+            replies = node.client.pipeline(at(level, "GET", key) for key in data)
+            expect_none((k for k, r in zip(data, replies) if r is None), f"keys read as absent at {node} ({level})")
+    cluster.revive()
+    cluster.expect_values(data, "keys are lost")
+
+
+@check()
+def nodes_heal_without_an_operator(cluster):
+    """Nodes heal without an operator once they reach each other."""
+    first, second, *others = cluster.start()
+    data = first.client.write("k", 500)
+    cluster.repair()
+    for node in others:
+        node.pause()
+    for node in first, second:  # Two stores are lost while the rest of the cluster is unreachable.
+        node.kill()
+        node.start()
+    time.sleep(2)
+    cluster.revive()
+    until(lambda: first.cli("status")[0] == 0, "`gridkv status` to say OK")
+    cluster.expect_values(data, "keys are missing from a replica", ["one"])
+
+
+@check(storage=["file"])
+def cluster_survives_killing_all_nodes(cluster):
+    """All nodes may be killed at once, and come back with what was on disk."""
+    nodes, acknowledged = cluster.start(skew=True), {}
+    for _ in range(2):
+        with Load(cluster.writer(acknowledged)) as load:
+            load.advance(50)
+            cluster.kill(nodes)
+        cluster.revive()
+        cluster.expect_values(acknowledged, "acknowledged writes are lost")
+
+
+@check(storage=["file"])
+def members_meet_at_new_addresses(cluster):
+    """Members find each other again, at whichever addresses they restart."""
+    nodes = cluster.start()
+    data = nodes[0].client.write("k", 100)
+    for ports in [node.port for node in nodes[1:] + nodes[:1]], [next(PORTS) for _ in nodes]:
+        cluster.kill(nodes)
+        for node, port in zip(nodes, ports):
+            node.port = port
+        cluster.revive()
+        cluster.expect_values(data, "keys are lost", ["all"])
+
+
+@check(nodes=[5], storage=["file"])
+def removal_keeps_a_majority(cluster):
+    """No removal gives up most copies of a key without `--accept-loss`."""
+    cluster.start()  # Five nodes only: with two of three down, no vote is possible.
+    tag, (survivor, *lost) = cluster.tag()
+    data = survivor.client.write(tag, 50)
+    cluster.kill(lost)
+    replies = [survivor.cli("remove", node) for node in lost]
+    expect(replies[1][0] != 0 and "accept-loss" in replies[1][1], f"two of three replicas were removed: {replies}")
+    for node in lost[replies[0][0] == 0 :]:
+        status, text = survivor.cli("remove", node, "--accept-loss")
+        expect(status == 0, f"--accept-loss was refused: {text}")
+    cluster.nodes = cluster.live()
+    cluster.settle()
+    cluster.expect_values(data, "keys of the surviving replica are lost")
+
+
+@check()
+def rebalancing_keeps_zones_apart(cluster):
+    """Copies in different zones stay so while slots move."""
+    for i, node in enumerate(cluster.create(move_rate="200KiB")):
+        node.options["zone"] = f"z{i % 3}"
+    first, observed = cluster.start()[0], set()
+    first.client.write("k", 500, value="v" * 1000)
+
+    def observe(*_):
+        observed.add(bool(first.metric("cluster_moving_slots")))
+        ranges = first.placement()
+        expect_none((r for r in ranges if len({n.options["zone"] for n in r[2]}) < min(3, len(r[2]))), "ranges share a zone")
+        time.sleep(0.05)
+
+    with Load(observe, workers=1):
+        cluster.add(zone="z1").start()
+        cluster.settle()
+    expect(True in observed, "no migration was observed")
+
+
+@check(storage=["file"])
+def rolling_upgrade_fails_no_request(cluster):
+    """No request fails while nodes are upgraded one after the other."""
+    for node in cluster.create(request_timeout="10s"):  # A busy machine must not cause timeouts.
+        node.binary = cluster.previous or cluster.binary
+    nodes = cluster.start()
+    serving = list(nodes)
+
+    def step(worker, i):
+        client = (choices := list(serving))[i % len(choices)].client
+        replies = client.pipeline([("SET", f"k{worker}:{i}", i), ("GET", f"k{worker}:{i}"), ("INCR", f"n{worker}")])
+        expect(replies == ["OK", str(i), i + 1], f"step {i} through {client.node} answered {replies}")
+
+    with Load(step, workers=3) as load:
+        for node in nodes:
+            serving.remove(node)  # What a load balancer does when /readyz fails.
+            load.advance(2)
+            node.stop()
+            node.binary = cluster.binary
+            serving.append(node.start().ready())
+            load.advance()
+    return "" if cluster.previous else "restarts of one binary; pass --previous for an upgrade"
+
+
+@check(nodes=[1], storage=["file", "lsm"])
+def released_data_is_readable(cluster):
+    """What a release has written is read by later ones."""
+    archives = sorted((REPOSITORY / "tests/releases").glob("*.tar.gz"))
+    if not archives:
+        raise Skip("tests/releases not found; set GRIDKV_REPOSITORY")
+    for archive in archives:
+        with tarfile.open(archive) as files:
+            files.extractall(directory := cluster.directory / archive.stem)
+        node = cluster.standalone(data=directory / cluster.storage).start().ready()
+        keys = node.client.must("KEYS", "*")
+        expect(keys and None not in node.client.retry(("DUMP", key) for key in keys), f"{archive.name} is unreadable")
+        if cluster.storage == "file":
+            expect(cluster.cli("check", "--data", directory / "file/snapshots/kept")[0] == 0, "the snapshot is damaged")
+        node.kill()
+
+
+@check(credential=["secret", "keys"])
+def membership_needs_a_credential(cluster, credential):
+    """Nobody without the cluster's secret or a trusted key is a member."""
+    nodes, intruders = cluster.create(), [cluster.standalone(), cluster.standalone()]
+    own, other = dict(cluster_secret="right" * 8), dict(cluster_secret="wrong" * 8)
+    if credential == "keys":
+        keys = [re.search(r"\b[0-9a-f]{64}\b", cluster.cli("keygen", node.data)[1])[0] for node in nodes + intruders]
+        own, other = dict(trusted_keys=",".join(keys[:-2])), dict(trusted_keys=",".join(keys))
+    for node in nodes:
+        node.options |= own
+    cluster.start()
+    nodes[0].client.must("SET", "private", "v")
+    for node, options in zip(intruders, [other, {}]):
+        node.start(cluster=node.address, join=nodes[0].address, node_id=node.name, **options)
+    counters = "datagrams_refused", "links_refused", "strangers_turned_away"
+    until(lambda: sum(nodes[0].metric(f"cluster_{name}_total") for name in counters) >= 4, "rejected attempts to join")
+    time.sleep(2)  # The intruders keep trying.
+    for node in intruders:
+        expect(node.client("GET", "private") != "v" and node.http("/readyz")[0] != 200, f"{node} was admitted")
+    expect(len(nodes[0].client.must("CLUSTER", "NODES").splitlines()) == len(nodes), "the member list has grown")

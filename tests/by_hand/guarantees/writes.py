@@ -1,0 +1,340 @@
+"""The section "Writes" of GUARANTEES.md, and the order of writes (design promises 1, 2 and 6)."""
+
+import fcntl
+import itertools
+import os
+import random
+import struct
+import subprocess
+import time
+from pathlib import Path
+
+from client import Load, Skip, expect, expect_none, failed, refused, unknown
+from harness import MIXED, check
+
+EXT4_IOC_SHUTDOWN, EXT4_NO_LOG_FLUSH = 0x8004587D, 2
+
+
+@check(nodes=[1], storage=["file", "lsm"])
+def commit_survives_kill(cluster):
+    """With `--durability commit`, the default, an acknowledged write outlives `kill -9` and the loss of power."""
+    (node,), acknowledged = cluster.start(), {}
+    for _ in range(3):
+        with Load(cluster.writer(acknowledged)) as load:
+            load.advance(50)
+            node.kill()
+        cluster.revive()
+        cluster.expect_values(acknowledged, "acknowledged writes are lost")
+
+
+@check(nodes=[1], storage=["file"])
+def commit_survives_loss_of_page_cache(cluster):
+    """The same promise when the file system shuts down without flushing its page cache or its journal."""
+    (node,), acknowledged, image = cluster.create(), {}, cluster.directory / "image"
+    subprocess.run(["mkfs.ext4", "-q", image, "64M"], check=True, capture_output=True)
+    cluster.mount(disk := node.data, "-o", "loop", image)
+    node.data = disk / "data"
+    cluster.start()
+    with Load(cluster.writer(acknowledged)) as load:
+        load.advance(100)
+        node.kill()
+        fcntl.ioctl(descriptor := os.open(disk, os.O_RDONLY), EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_NO_LOG_FLUSH))
+        os.close(descriptor)
+    subprocess.run(["umount", cluster.mounts.pop()], check=True)
+    cluster.mount(disk, "-o", "loop", image)
+    cluster.revive()
+    cluster.expect_values(acknowledged, "acknowledged writes are lost")
+
+
+@check(nodes=[0])
+def commit_survives_power_loss(_):
+    """The same promise when the device loses its write cache."""
+    raise Skip("needs a real power failure")
+
+
+@check(nodes=[1], storage=["file"])
+def interval_bounds_the_loss(cluster):
+    """With `interval`, a crash loses at most the writes of one interval."""
+    (node,), times, end = cluster.start(durability="interval:500ms"), {}, time.monotonic() + 2
+    while (sent := time.monotonic()) < end:
+        node.client.must("SET", key := f"k{len(times)}", 1)
+        times[key] = (sent, time.monotonic())
+    node.kill()
+    cluster.revive()
+    lost = [times[key] for key, value in node.client.values(times).items() if value is None]
+    # From the first reply to the last request, so that a slow client can only shorten the span.
+    expect(not lost or lost[-1][0] - lost[0][1] <= 0.5, f"the {len(lost)} lost writes span more than one interval")
+
+
+@check(storage=["memory", "file"])
+def write_survives_a_lost_store(cluster):
+    """In a cluster, an acknowledged write outlives as many lost stores as the level allows: with three copies and
+    `quorum`, one. Design promise 1: "An acknowledged write is never lost while fewer than W replicas lose their disks."
+    """
+    cluster.start()
+    tag, (lost, lagging, holder) = cluster.tag()
+    lagging.pause() if cluster.storage == "memory" else lagging.kill()
+    data = holder.client.write(tag, 100) | holder.client.write("spread", 200)
+    lost.kill()
+    lagging.resume() if lagging.paused else lagging.start()
+    cluster.erase(lost)
+    cluster.settle()
+    cluster.expect_values(data, "acknowledged writes are lost")
+    cluster.erase(holder)  # The replicas have been rebuilt, so a second store may go.
+    cluster.settle()
+    cluster.expect_values(data, "acknowledged writes are lost after the second loss")
+
+
+@check(storage=["memory", "file"], skew=[False, True])
+def later_write_wins(cluster, skew):
+    """A write at `quorum` or above that begins after another such write was acknowledged wins over it, through
+    whichever nodes. Design promise 2: "With R + W > N, a write that starts after another was acknowledged wins over it,
+    through whichever nodes, and whatever the clocks show within `max_clock_drift`."
+    """
+    pairs = itertools.cycle(itertools.permutations(cluster.start(skew=skew), 2))
+    old, new, mset = ("SET", "{}", "1"), ("SET", "{}", "new"), ("MSET", "{}", "new", "{}b", "new")
+    cases = {
+        "SET/SET": (old, new, "new"),
+        "DEL/SET": (("DEL", "{}"), new, "new"),
+        "INCR/SET": (("INCR", "{}"), new, "new"),
+        "SET/DEL": (old, ("DEL", "{}"), None),
+        "SET/INCR": (old, ("INCR", "{}"), "2"),
+        "MSET/MSET": (("MSET", "{}b", "1", "{}", "1"), mset, "new"),
+    }
+    lost, count = [], 60 if skew else 150 if cluster.storage == "file" else 500
+    for name, (*commands, result) in cases.items():
+        expected = {}
+        for key in cluster.any().write(name, count, value="10"):
+            replies = [n.client(*(w.format(key) for w in words)) for n, words in zip(next(pairs), commands)]
+            if not any(map(failed, replies)):
+                expected |= dict.fromkeys([key, key + "b"] if mset in commands else [key], result)
+        expect(len(expected) > count / 2, f"{name}: most writes failed, the last with {replies}")
+        wrong = sum(value != result for value in cluster.any().values(expected).values())
+        lost += [f"{name} {wrong} of {len(expected)}"] * bool(wrong)
+    expect(not lost, f"the later write is lost: {', '.join(lost)}")
+
+
+@check(nodes=[3])
+def later_write_wins_through_a_lagging_node(cluster):
+    """Design promise 2, where the second write goes through a replica with a slow clock that has missed the first."""
+    fast, slow, _ = cluster.start(skew=True)
+    expected = {}
+    for key in slow.client.write("k", 40, value="10"):
+        slow.pause()
+        slow.client.send([("PING",)])  # The connection becomes readable before the links to the other nodes do.
+        reply = fast.client("SET", key, "old")
+        slow.client.send([("SET", key, "new")])
+        slow.resume()
+        if not any(map(failed, [reply, slow.client.read(), slow.client.read()])):
+            expected[key] = "new"
+    expect(len(expected) > 20, "most writes failed")
+    cluster.expect_values(expected, "later writes are lost")
+
+
+@check(storage=MIXED)
+def pipeline_keeps_its_order(cluster):
+    """Design promise 2, for a pipeline that starts just after a node with a faster clock has written the key."""
+    fast, *others = cluster.start(skew=True)
+    wrong, complete = [], 0
+    for i in range(200):
+        key, node = f"k{i}", others[i % len(others)]
+        commands, expected = [
+            ([("SET", key, 1), ("GET", key), ("SET", key, 2), ("INCR", key)], ["OK", "1", "OK", 3, "3"]),
+            ([("SET", key, n) for n in range(4)], ["OK"] * 4 + ["3"]),
+            ([("SET", key, 1), ("DEL", key), ("MSET", key, 2), ("GET", key)], ["OK", 1, "OK", "2", "2"]),
+        ][i // len(others) % 3]
+        fast.client.must("SET", key, 100)
+        replies = node.client.pipeline(commands) + [cluster.any().must("GET", key)]
+        if not any(map(failed, replies)):
+            complete += 1
+            wrong += [(node, commands, replies)] * (replies != expected)
+    expect_none(wrong, f"of {complete} pipelines are out of order")
+    expect(complete > 100, f"only {complete} of 200 pipelines had no error")
+
+
+@check(skew=[False, True])
+def concurrent_writers_get_no_errors(cluster, skew):
+    """Concurrent plain writers of one key neither starve nor get errors, also while a replica is stopped or dead."""
+    cluster.start(skew=skew, request_timeout="10s")  # A busy machine must not cause timeouts.
+    key, (victim, *_) = cluster.tag()
+    for phase, fault in ("healthy", lambda: None), ("SIGSTOP", victim.pause), ("kill -9", victim.kill):
+        fault()
+        nodes, replies, last = cluster.live(), [], {}
+
+        def step(worker, i):
+            last[worker] = f"{phase}:{worker}:{i}"
+            replies.append(nodes[worker % len(nodes)].client("SET", key, last[worker]))
+
+        with Load(step, workers=15) as load:
+            load.advance(100)
+        expect_none(filter(failed, replies), f"of {len(replies)} writes failed ({phase})")
+        value = cluster.any().must("GET", key)
+        expect(value in last.values(), f"{value} is not the last write of any client ({phase})")
+
+
+@check(storage=["file"])
+def write_without_quorum_is_never_seen(cluster):
+    """A write that was refused as *not applied* is never seen, now or later. Design promise 6: "Every write ends as
+    acknowledged, not applied, or unknown, and says which."
+
+    The module `limits` checks OOM and DISKFULL.
+    """
+    cluster.start()
+    tag, (survivor, *others) = cluster.tag()
+    replies = {}
+
+    def step(worker, i):
+        key = f"{tag}:{worker}:{i}"
+        replies[key] = survivor.client(*[("SET", key, 1), ("INCR", key), ("SETNX", key, 1), ("MSET", key, 1)][worker])
+        time.sleep(0.002)
+
+    with Load(step) as load:
+        load.advance()
+        cluster.kill(others)
+        load.advance()
+        cluster.revive()
+    cluster.repair()
+    absent = {key: None for key, reply in replies.items() if refused(reply)}
+    expect(absent, "no write was refused")
+    cluster.expect_values(absent, "refused writes are visible", ["one", "all"])
+    cluster.expect_values({key: "1" for key, reply in replies.items() if not failed(reply)}, "writes are lost")
+
+
+@check(storage=MIXED)
+def increments_count_once(cluster):
+    """`INCR` counts once for each reply, whichever node was asked."""
+    cluster.start(skew=True)
+    replies = {f"counter{i}": [] for i in range(3)}
+    with Load(lambda w, _: replies[f"counter{w % 3}"].append(cluster.any()("INCR", f"counter{w % 3}")), 6) as load:
+        cluster.disturb(load)
+    for key, answers in replies.items():
+        counts = [answer for answer in answers if not failed(answer)]
+        total, uncertain = int(cluster.any().values([key], "linearizable")[key]), sum(map(unknown, answers))
+        expect(len(set(counts)) == len(counts), f"{key}: two increments got the same reply")
+        expect(max(counts) <= total <= len(counts) + uncertain, f"{total} after {len(counts)}, {uncertain} unknown")
+
+
+@check()
+def compare_and_set_replaces_what_was_seen(cluster):
+    """A version names one value, so a compare-and-set replaces only what its client has seen."""
+    cluster.start(skew=True)
+    replaced = []
+
+    def step(worker, i):
+        client = cluster.any()
+        replies = client.pipeline([("GRIDKV", "CONSISTENCY", "linearizable"), ("WATCH", "k"), ("GET", "k")])
+        if any(map(failed, replies)):
+            return client.close()
+        connection, result = client.socket, client.pipeline([("MULTI",), ("SET", "k", f"{worker}:{i}", "GET")])
+        if client.socket is connection and isinstance(result := client("EXEC"), list) and not failed(result[0]):
+            replaced.append((replies[-1], result[0]))
+
+    with Load(step) as load:
+        cluster.disturb(load)
+    expect(len(replaced) > 10, f"only {len(replaced)} transactions succeeded")
+    expect_none((pair for pair in replaced if pair[0] != pair[1]), "transactions replaced a value they had not seen")
+    expect(len(set(replaced)) == len(replaced), "a value was replaced twice")
+
+
+@check(nodes=[0])
+def embedded_reads_see_writes(_):
+    """A read in the caller's thread sees each write and flush that was acknowledged before it."""
+    raise Skip("embedded API only")
+
+
+@check(nodes=[1, 3, 5], storage=["file"])
+def stopping_node_answers_what_it_executed(cluster):
+    """A node that is told to stop answers all that it has executed."""
+    node, replies = cluster.start()[0], {}
+
+    def step(worker, i):
+        keys = [f"{worker}:{i}:{n}" for n in range(20)]
+        replies.update(zip(keys, node.client.pipeline((("INCR", k) if worker % 2 else ("SET", k, 1)) for k in keys)))
+        time.sleep(0.01 * failed(replies[keys[-1]]))
+
+    with Load(step) as load:
+        load.advance(10)
+        node.stop()
+    expect(node.process.returncode == 0, f"exit status {node.process.returncode}")
+    cluster.revive()
+    unanswered = {key: None for key, reply in replies.items() if failed(reply) and " connection: " in reply}
+    cluster.expect_values(unanswered, "unanswered writes were executed", ["all"], [node])
+    cluster.expect_values({key: "1" for key, reply in replies.items() if not failed(reply)}, "writes are lost")
+
+
+@check(nodes=[1], storage=["file"])
+def transactions_are_isolated_and_whole(cluster):
+    """On one node no transaction or `MGET` sees a part of a `MULTI` ... `EXEC`. After a crash each shard has all of it
+    or none.
+    """
+    (node,) = cluster.start(cores=min(2, os.cpu_count()), shards=4)
+    groups = [[f"{{{tag}}}{i}" for i in range(4)] for tag in "abcdef"]  # The keys of one tag are in one shard.
+    keys = sum(groups, [])
+
+    def step(worker, i):
+        body = [("SET", key, f"{worker}:{i}") if worker < 2 else ("GET", key) for key in random.sample(keys, len(keys))]
+        reply = node.client("MGET", *keys) if worker == 3 else node.client.pipeline([("MULTI",), *body, ("EXEC",)])[-1]
+        expect(failed(reply) or len(set(reply)) == 1, f"a partial transaction is visible: {reply}")
+
+    for _ in range(3):
+        node.client.must("MSET", *(word for key in keys for word in (key, 0)))
+        with Load(step) as load:
+            load.advance(50)
+            node.kill()
+        cluster.revive()
+        expect_none((g for g in groups if len(set(node.client.must("MGET", *g))) > 1), "shards have a part of one")
+
+
+@check(nodes=[1, 3, 5], storage=["file"])
+def requests_end_and_release_their_keys(cluster):
+    """Each request ends, and leaves no key locked."""
+    nodes, keys = cluster.start(cores=min(2, os.cpu_count()) if cluster.size == 1 else 1), list("abcdefgh")
+
+    def step(worker, _):
+        chosen, client = random.sample(keys, 4), cluster.any()
+        scripted = chosen if cluster.size == 1 else chosen[:1]
+        commands = [("MULTI",), *(("INCR", key) for key in chosen), ("HSET", chosen[0], "f", 1), ("EXEC",)]
+        commands += [("EVAL", "redis.call('INCR', KEYS[1]); error('x')", len(scripted), *scripted), ("MGET", *chosen)]
+        if worker % 2:
+            return client.pipeline(commands)
+        client.send(commands[: random.randint(1, len(commands))])
+        client.socket.setsockopt(1, 13, struct.pack("ii", 1, 0))  # SO_LINGER of zero: close with a reset.
+        client.close()
+        time.sleep(0.005)
+
+    with Load(step) as load:
+        load.advance(50)
+    for node in nodes:
+        node.client.retry(("GETSET", key, 0) for key in keys)
+
+
+@check(nodes=[1])
+def work_is_linear(cluster):
+    """A request for n keys costs at most a multiple of n.
+
+    Compares the server's CPU time per key for requests of 500 and of 16,000 keys. Quadratic work gives a factor of 32.
+    """
+    (node,) = cluster.start(cores=min(2, os.cpu_count()))
+    requests = {
+        "MSET": lambda keys: [("MSET", *(word for key in keys for word in (key, 1)))],
+        "MGET": lambda keys: [("MGET", *keys)],
+        "MULTI": lambda keys: [("MULTI",), *(("INCR", key) for key in keys), ("EXEC",)],
+        "EVAL": lambda keys: [("EVAL", "for _, k in ipairs(KEYS) do redis.call('GET', k) end", len(keys), *keys)],
+        "DEL": lambda keys: [("DEL", *keys)],
+        "MSETNX": lambda keys: [("MSETNX", *(word for key in keys for word in (key, 1)))],
+    }
+
+    def cpu_time():
+        return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{node.process.pid}").glob("task/*/schedstat"))
+
+    def cost(request, size):
+        before = cpu_time()
+        for first in range(0, 16000, size):
+            reply = node.client.pipeline(request([f"key:{i}" for i in range(first, first + size)]))[-1]
+        return cpu_time() - before, reply
+
+    excessive = []
+    for name, request in requests.items():
+        (small, _), (large, reply) = (min((cost(request, n) for _ in range(2)), key=lambda c: c[0]) for n in (500, 16000))
+        excessive += [f"{name} x{large / small:.0f} {reply if failed(reply) else ''}"] * (large > 8 * small)
+    expect_none(excessive, "commands cost more per key in a large request")
