@@ -410,7 +410,14 @@ impl LsmStorage {
         if let Some(before) = pending.before {
             self.writer.send(before);
         }
-        self.writer.send(Job::Write { batch: pending.batch, through: self.appended, sync });
+        let memtable_bytes_max =
+            self.memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 8).max(4 << 20));
+        self.writer.send(Job::Write {
+            batch: pending.batch,
+            through: self.appended,
+            sync,
+            memtable_bytes_max,
+        });
     }
 
     /// Handles what the threads have done.

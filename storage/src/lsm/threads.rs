@@ -214,8 +214,9 @@ pub(super) enum Sync {
 
 /// Work for the writer.
 pub(super) enum Job {
-    /// Writes a batch, after which the tree has everything up to `through`.
-    Write { batch: Box<OwnedWriteBatch>, through: LogPosition, sync: Sync },
+    /// Writes a batch, after which the tree has everything up to `through`. If the memtables then take more than
+    /// `memtable_bytes_max`, they are flushed before the next batch.
+    Write { batch: Box<OwnedWriteBatch>, through: LogPosition, sync: Sync, memtable_bytes_max: u64 },
     /// Removes all records. `begun` goes first: it says so, in case that the process ends meanwhile.
     Clear { begun: Box<OwnedWriteBatch> },
     /// Makes everything durable.
@@ -357,7 +358,7 @@ impl Writing {
 
     fn execute(&mut self, job: Job) -> fjall::Result<()> {
         match job {
-            Job::Write { batch, through, sync } => {
+            Job::Write { batch, through, sync, memtable_bytes_max } => {
                 let begun_at = Instant::now();
                 let mode =
                     if sync == Sync::Now { PersistMode::SyncData } else { PersistMode::Buffer };
@@ -371,6 +372,9 @@ impl Writing {
                     Sync::Whenever => {}
                 }
                 self.tell(sync == Sync::Now, true, begun_at);
+                if self.trees.database.write_buffer_size() > memtable_bytes_max {
+                    self.trees.flush()?;
+                }
                 Ok(())
             }
             Job::Clear { begun } => {
