@@ -13,6 +13,8 @@ macro_rules! links {
 [transactions]: crate::guide::consistency#transactions
 [once]: crate::guide::consistency#exactly-once
 [clocks]: crate::guide::clocks
+[write order]: crate::guide::consistency#the-order-of-writes
+[Full clusters]: crate::guide::cluster#full-clusters
 [limits]: crate::guide::consistency#what-is-not-promised
 [gossip]: crate::guide::gossip
 [clients]: crate::guide::clients#transactions-scripts-notifications

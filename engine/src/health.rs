@@ -10,7 +10,6 @@ use gridkv_core::disk_queue::Stuck;
 use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
-use gridkv_core::shards::Shards;
 
 #[cfg(feature = "node")]
 use crate::cluster::control::CONTROL_CORE;
@@ -346,16 +345,6 @@ struct CoreHealth {
     stuck: Option<String>,
 }
 
-/// The reason why some of these shards refuse writes for lack of space.
-pub(crate) fn fullness(shards: &Shards) -> Option<&'static str> {
-    if shards.iter().any(Shard::is_full) {
-        Some("the disk is full: writes are refused")
-    } else {
-        let is_full = shards.iter().any(Shard::is_out_of_memory);
-        is_full.then_some("the memory is full (max_memory): writes are refused")
-    }
-}
-
 fn look(runtime: &mut Runtime) -> CoreHealth {
     let now = runtime.state.time();
     let CoreState { id, core, .. } = &runtime.state;
@@ -371,7 +360,7 @@ fn look(runtime: &mut Runtime) -> CoreHealth {
     CoreHealth {
         failed: failed.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
-        full: fullness(shards),
+        full: shards.fullness(),
         is_new: replication.as_ref().is_some_and(|it| it.is_unheard_of(now)),
         stuck,
     }

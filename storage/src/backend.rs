@@ -17,6 +17,7 @@
 //! is not durable yet ([`Log::unsettled`]). A store without a log is always durable.
 
 mod eviction;
+mod key_range;
 mod observer;
 mod record;
 mod reserve;
@@ -32,6 +33,7 @@ use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, Wa
 use crate::disk::{IoPort, SharedRoom, SyncMethod};
 
 pub use self::eviction::Eviction;
+pub use self::key_range::KeyRange;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::record::{Patch, Record};
 pub use self::reserve::Reserve;
@@ -208,31 +210,6 @@ pub enum Durability {
     Interval(Duration),
     /// At once; it is on disk when the operating system or the store writes it there.
     None,
-}
-
-/// Keys in the order of their bytes, from `first` on and before `end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyRange {
-    /// The first key, or any bytes before it.
-    pub first: Vec<u8>,
-    /// The first key behind the range; `None` without an end.
-    pub end: Option<Vec<u8>>,
-}
-
-impl KeyRange {
-    /// All keys that begin with `prefix`.
-    #[must_use]
-    pub fn of_prefix(prefix: Vec<u8>) -> Self {
-        let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
-        let end = last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
-        Self { first: prefix, end }
-    }
-
-    /// Whether a key lies in the range.
-    #[must_use]
-    pub fn contains(&self, key: &[u8]) -> bool {
-        *key >= *self.first && self.end.as_ref().is_none_or(|end| *key < **end)
-    }
 }
 
 /// A key that a walk visits.

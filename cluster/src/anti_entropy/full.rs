@@ -12,14 +12,19 @@
 //!
 //! With more replicas, `V` could move between two others behind this node's back. There, no tombstone is skipped.
 
+use std::time::Duration;
+
 use super::digest::Stretch;
 use super::section::Section;
 use super::{AntiEntropy, Versions};
 use crate::model::NodeId;
 use crate::mutation::Mutation;
 use crate::probe;
-use crate::time::Instant;
+use crate::time::{Instant, Now};
 use crate::wire::message::Reason;
+
+/// A comparison waits for a value that expires within this time, rather than spend the reserve on it.
+const EXPIRES_SOON: Duration = Duration::from_secs(60);
 
 impl AntiEntropy {
     /// True when the present comparison may skip tombstones.
@@ -29,10 +34,16 @@ impl AntiEntropy {
         is_small && !self.is_lacking && versions.is_disk_full()
     }
 
-    /// Skips a record if it is a tombstone of a key without a record here. Returns whether it has.
-    pub(super) fn skips(&mut self, versions: &impl Versions, record: &Mutation<'_>) -> bool {
+    /// Skips a tombstone, or a value that is about to expire, if its key has no record here. Returns whether it has.
+    pub(super) fn skips(
+        &mut self,
+        now: Now,
+        versions: &impl Versions,
+        record: &Mutation<'_>,
+    ) -> bool {
         let (Some(view), Some((at, pass))) = (&self.view, &mut self.pass) else { return false };
-        if record.value.is_some() {
+        if record.value.is_some() && record.expires_at.is_none_or(|at| at > now.wall + EXPIRES_SOON)
+        {
             return false;
         }
         let (token, mut is_known) = (view.placement.token(record.key), false);

@@ -401,10 +401,7 @@ impl AntiEntropy {
             return;
         }
         if let Some(rate) = self.config.rate {
-            let bytes = mutation.and_then(|it| it.value).map_or(0, <[u8]>::len);
-            #[expect(clippy::cast_precision_loss, reason = "a part of a second, nearly")]
-            let rest = Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
-            self.rests_until = self.rests_until.max(now.at) + rest;
+            self.rests_until = self.rests_until.max(now.at) + transfer_time(mutation, rate);
             pass.rest(self.rests_until);
         }
         let ComparisonAnswer::Records(records) = answer else {
@@ -420,9 +417,11 @@ impl AntiEntropy {
             let is_forgotten =
                 mutation.version <= collected && (mutation.value.is_none() || is_over || is_known);
             let is_passed_over = mutation.version <= passed_over;
-            if is_forgotten || is_passed_over || may_skip && self.skips(versions, &mutation) {
+            let is_unwanted = is_forgotten || is_passed_over;
+            if is_unwanted || may_skip && self.skips(now, versions, &mutation) {
                 if let Some((at, pass)) = &mut self.pass {
-                    pass.on_merged(now.at, true);
+                    // A skipped value is fetched again, until it has become a tombstone.
+                    pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
                     self.sections[*at].has_passed_over |= is_passed_over;
                 }
                 continue;
@@ -638,6 +637,13 @@ impl AntiEntropy {
         let reachable = peers.filter(|peer| can_ask(view, peer.node));
         self.next_at = reachable.map(|peer| peer.due_at).min();
     }
+}
+
+/// The time that an answer takes at `rate` bytes per second.
+#[expect(clippy::cast_precision_loss, reason = "a part of a second, nearly")]
+fn transfer_time(answer: Option<&Mutation<'_>>, rate: u64) -> Duration {
+    let bytes = answer.and_then(|it| it.value).map_or(0, <[u8]>::len);
+    Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }
 
 /// True when a peer is reachable and not suspected.

@@ -335,7 +335,7 @@ fn silent_peer_is_asked_again_later() {
 }
 
 #[test]
-fn round_is_early_only_with_tombstones_or_on_request() {
+fn round_is_early_only_when_needed() {
     for (has_tombstone, is_joined) in [(false, false), (true, false), (false, true)] {
         let mut all = copies(10);
         all.0.extend(has_tombstone.then_some((TOMBSTONE, version(1))));

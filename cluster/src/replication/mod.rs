@@ -35,6 +35,7 @@ mod coordinator;
 mod expiry;
 mod lease;
 mod op;
+mod pipelines;
 mod quorum;
 mod read;
 mod replica;

@@ -214,6 +214,16 @@ impl Shards {
         }
     }
 
+    /// The reason why some of the shards refuse writes for lack of space, for operators.
+    pub fn fullness(&self) -> Option<&'static str> {
+        if self.iter().any(Shard::is_full) {
+            Some("the disk is full: writes are refused")
+        } else {
+            let is_full = self.iter().any(Shard::is_out_of_memory);
+            is_full.then_some("the memory is full (max_memory): writes are refused")
+        }
+    }
+
     /// Removes records that had expired by `until`, with a bounded amount of work. Shards take
     /// turns.
     pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {

@@ -12,7 +12,6 @@ use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
 use crate::handle::Handle;
-use crate::health::fullness;
 use crate::metrics::Totals;
 use crate::runtime::Runtime;
 
@@ -72,7 +71,7 @@ impl Handle {
     pub(crate) async fn report(&self) -> Result<Report, Error> {
         let look = |runtime: &mut Runtime| {
             let shards = &runtime.state.core.shards;
-            (shards.iter().any(Shard::has_failed), fullness(shards))
+            (shards.iter().any(Shard::has_failed), shards.fullness())
         };
         let cores = self.on_all_cores(look).await?;
         let mut troubles = Vec::new();

@@ -145,8 +145,7 @@ impl<D: Disk> FileStorage<D> {
         let mut log = Log::new(disk, segment_bytes, setup.durability, found_log, token_key);
         log.share_room(setup.room);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
-        log.promised = survey.promised;
-        log.half_free = survey.half_free;
+        (log.promised, log.half_free) = (survey.promised, survey.half_free);
         let mut store = Self {
             log,
             index: Index::new(),

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use super::MemoryStorage;
-use crate::backend::{Error, Eviction, RemovalCause, Ticket, Tombstones};
+use crate::backend::{Error, Eviction, RemovalCause, Reserve, Ticket, Tombstones};
 use crate::lfu::Sketch;
 use crate::table::item::Item;
 use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
@@ -144,6 +144,17 @@ impl MemoryStorage {
         kept.sort_unstable();
         let made = self.free(added.saturating_sub(freed), self.limit(), &kept, now);
         made.map(drop).map_err(|refusal| self.wait_for_room(refusal, &kept, now))
+    }
+
+    /// A tombstone for an unknown key frees nothing, so it has to fit into the reserve.
+    pub(super) fn check_new_tombstone(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
+        let (used_bytes, needed_bytes) = (self.memory_bytes(), Table::item_bytes(mutation));
+        match self.memory_bytes_max {
+            Some(max_bytes) if used_bytes + needed_bytes > Reserve::limit(max_bytes) => {
+                Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The memory that a write may fill. It leaves the room that was made for waiting writes.

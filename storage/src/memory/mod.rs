@@ -158,17 +158,6 @@ impl MemoryStorage {
         }
     }
 
-    /// A tombstone for an unknown key frees nothing, so it has to fit into the reserve.
-    fn check_new_tombstone(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
-        let (used_bytes, needed_bytes) = (self.memory_bytes(), Table::item_bytes(mutation));
-        match self.memory_bytes_max {
-            Some(max_bytes) if used_bytes + needed_bytes > Reserve::limit(max_bytes) => {
-                Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes })
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// The background part of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_turn(&mut self) {
         self.reclaim(RECLAIMED_PER_TURN);

@@ -485,7 +485,7 @@ impl Heap {
         self.free_numbers.push(number);
         // SAFETY: this is the extent of `add_page`; it has no items, and its address was just forgotten.
         unsafe {
-            self.arena.deallocate(page.address(), page_bytes(len as usize, page.cell_bytes()))
+            self.arena.deallocate(page.address(), page_bytes(len as usize, page.cell_bytes()));
         };
     }
 

@@ -29,8 +29,8 @@ def every_promise_is_quoted(_):
     if not document.exists():
         raise Skip("GUARANTEES.md not found; set GRIDKV_REPOSITORY")
     quoted = " ".join(" ".join(function.__doc__.split()) for function, *_ in CHECKS)
-    text = re.sub(r" \(\[details].*?\)\)", "", document.read_text())
-    promises = re.findall(r"^\| (.+?) \| `", re.sub(r"\[(.*?)]\(.*?\)", r"\1", text), re.M)  # Without links.
+    text = re.sub(r" \(\[details]\[.*?]\)", "", document.read_text())
+    promises = re.findall(r"^\| (.+?) \| `", re.sub(r"\[([^]]*)]\[.*?]", r"\1", text), re.M)  # Without links.
     expect_none((promise for promise in promises if promise not in quoted), "promises are not quoted by any check")
 
 

@@ -260,7 +260,8 @@ impl Operation {
         // The reply tells nothing of the other fields.
         if self.is_on_hash() {
             if reply.starts_with(b"-") {
-                assert!(reply.ends_with(b"upgraded\r\n"), "{}", reply.escape_ascii());
+                let text = String::from_utf8_lossy(reply);
+                assert!(text.contains("to be upgraded"), "{text}");
                 self.ending = Ending::NotApplied;
             }
             return;

@@ -174,7 +174,7 @@ fn slow_subscribers_delay_no_other_channel() {
         for subscriber in &mut slow {
             subscriber.send(&["PING"]);
             (0..600).for_each(|it| {
-                assert!(subscriber.heard().ends_with(&format!(" a {}", payload(it))))
+                assert!(subscriber.heard().ends_with(&format!(" a {}", payload(it))));
             });
             assert!(subscriber.heard().starts_with("pong"));
         }

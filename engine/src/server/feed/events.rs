@@ -49,7 +49,7 @@ impl Server {
                 None => return,
                 Some(Ok(None)) => {}
                 Some(Ok(Some((key, name)))) => {
-                    fanout.on_event(now, (&key, name), limits, &mut queues)
+                    fanout.on_event(now, (&key, name), limits, &mut queues);
                 }
                 Some(Err(())) => return fanout.on_events_lost(&mut queues),
             }

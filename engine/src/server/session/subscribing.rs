@@ -130,7 +130,7 @@ impl Session {
     }
 
     /// Like [`Session::pushes`], for a frame that is queued by reference.
-    pub(in crate::server) fn share(&mut self, frame: &SharedFrame) {
+    pub(crate) fn share(&mut self, frame: &SharedFrame) {
         if self.is_within_reply() { self.deferred.share(frame) } else { self.replies.share(frame) }
     }
 
@@ -138,12 +138,12 @@ impl Session {
         self.piecewise.is_some() || self.steps.is_some()
     }
 
-    pub(in crate::server) fn shared_backlog(&self) -> Option<SharedBacklog> {
+    pub(crate) fn shared_backlog(&self) -> Option<SharedBacklog> {
         self.deferred.shared_backlog(&self.replies)
     }
 
     /// Stops serving and releases the queued messages. The caller closes the connection before any more output is sent.
-    pub(in crate::server) fn abort(&mut self, now: Instant) {
+    pub(crate) fn abort(&mut self, now: Instant) {
         self.phase = Phase::Lingering(now);
         self.deferred = Deferred::default();
         self.replies.discard_shared();

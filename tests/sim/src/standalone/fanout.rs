@@ -246,9 +246,9 @@ impl World {
         }
         let Core { router, flooder, bystander, .. } = &mut self.cores[number];
         if is_from_peer {
-            router.on_peer_messages(&flood)
+            router.on_peer_messages(&flood);
         } else {
-            router.publish_all(flooder, &flood)
+            router.publish_all(flooder, &flood);
         }
         router.publish_all(bystander, &quiet);
     }
