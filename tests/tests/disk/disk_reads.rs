@@ -48,11 +48,12 @@ fn commands_keep_order_behind_a_disk_read() {
             let replies = [Value::Integer(2), ok(), Value::Integer(6)];
             replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
             assert_eq!(first.reply(), Value::Simple(b"PONG".to_vec()));
-            // Its client may be on any core: the request came after the INCR that waits.
+            // APPEND follows the INCR that waited. The two connections are otherwise unordered,
+            // so the first one's SET and second INCR may run between APPEND and GET.
             let len = second.reply();
             let value = second.reply();
             assert!(len == Value::Integer(2), "{len:?}");
-            assert!(["20", "50", "60"].map(bulk).contains(&value), "{value:?}");
+            assert!(["20", "5", "6", "60"].map(bulk).contains(&value), "{value:?}");
         }
         node.stop();
     }
