@@ -10,7 +10,7 @@ use gridkv_net::transport::Transport;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Backend, Durability, Eviction, RemovalCause};
 
-use crate::node::start::{Extensions, Threads};
+use crate::runtime::startup::{Extensions, Threads};
 use crate::{Config, ConfigError, Cores, Engine, Idle, Local, LocalCore, OpenError};
 #[cfg(doc)]
 use crate::{Handle, SetOptions};

@@ -77,40 +77,16 @@
 #![deny(unsafe_code)]
 #![cfg_attr(not(feature = "node"), allow(unused, reason = "clients and clusters use these"))]
 
-#[cfg(feature = "node")]
-mod admin;
-mod batch;
-mod blocking;
+mod api;
+mod backup;
 mod builder;
-mod changes;
-mod closure;
-#[cfg(feature = "node")]
-mod cluster;
 mod config;
-mod cpus;
-mod data;
 mod error;
-#[cfg(feature = "node")]
-mod events;
 #[cfg(any(doc, doctest))]
 pub mod guide;
-mod handle;
-mod health;
-mod keyspaces;
 #[cfg(feature = "node")]
-mod listen;
-mod loads;
-mod local;
-mod local_core;
-mod metrics;
-mod node;
-#[cfg(feature = "otlp")]
-mod otlp;
-mod pubsub;
-/// Public for the program `gridkv` only.
-#[doc(hidden)]
-pub mod remote;
-mod spin;
+mod peers;
+mod telemetry;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
 #[cfg(feature = "node")]
@@ -118,25 +94,15 @@ pub use gridkv_core::rdb;
 mod runtime;
 #[cfg(feature = "node")]
 mod server;
-mod settings;
-mod snapshot;
-#[cfg(feature = "node")]
-mod strangers;
-#[cfg(feature = "node")]
-mod tls;
-mod token_keys;
-mod typed;
-mod value;
-mod walk;
 #[cfg(not(feature = "node"))]
 mod without_node;
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
+use crate::runtime::startup::Threads;
 #[cfg(feature = "node")]
-use crate::admin::Admin;
-use crate::node::start::Threads;
+use crate::server::admin::Admin;
 #[cfg(not(feature = "node"))]
 use crate::without_node::{Admin, server};
 
@@ -155,34 +121,37 @@ pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
 pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause, Stats};
 
-pub use crate::batch::{Batch, BatchResult};
-pub use crate::blocking::Blocking;
-pub use crate::builder::Builder;
-pub use crate::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
+pub use crate::api::batch::{Batch, BatchResult};
+pub use crate::api::blocking::Blocking;
+pub use crate::api::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
+pub use crate::api::handle::Handle;
+pub use crate::api::handle::hashes::HashHandle;
+pub use crate::api::handle::once::Once;
+pub use crate::api::health::{ClusterMember, Health, HealthVerdict};
+pub use crate::api::keyspaces::{Keyspace, KeyspaceEntries};
+pub use crate::api::local::{JoinHandle, Local};
+pub use crate::api::local_core::LocalCore;
+pub use crate::api::pubsub::{Message, Subscription};
+pub use crate::api::scan::{BlockingKeys, Entries, Keys, ScanPage};
+pub use crate::api::settings::ReloadReport;
+pub use crate::api::typed::{Codec, CodecError, Typed, TypedEntries};
+pub use crate::api::value::ValueGuard;
 /// Public for the program `gridkv` only.
 #[doc(hidden)]
-#[cfg(feature = "node")]
-pub use crate::cluster::identity_files;
+pub use crate::backup::remote;
+pub use crate::backup::remote::SnapshotTarget;
+pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
+pub use crate::builder::Builder;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig, UploadConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
-pub use crate::handle::Handle;
-pub use crate::handle::hashes::HashHandle;
-pub use crate::handle::once::Once;
-pub use crate::health::{ClusterMember, Health, HealthVerdict};
-pub use crate::keyspaces::{Keyspace, KeyspaceEntries};
-pub use crate::local::{JoinHandle, Local};
-pub use crate::local_core::LocalCore;
-pub use crate::pubsub::{Message, Subscription};
-pub use crate::remote::SnapshotTarget;
+/// Public for the program `gridkv` only.
+#[doc(hidden)]
+#[cfg(feature = "node")]
+pub use crate::peers::identity_files;
 pub use crate::runtime::tasks::Stopping;
-pub use crate::settings::ReloadReport;
-pub use crate::snapshot::{SnapshotError, SnapshotInfo};
-pub use crate::typed::{Codec, CodecError, Typed, TypedEntries};
-pub use crate::value::ValueGuard;
-pub use crate::walk::{BlockingKeys, Entries, Keys, ScanPage};
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, FieldMap, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, ShardHash,

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use gridkv_cluster::Now;
 use gridkv_core::replication::ReplicationSetup;
 
+use crate::api::handle::Handle;
 use crate::error::{OpenError, wrong};
-use crate::handle::Handle;
-use crate::node::Node;
 use crate::runtime::Runtime;
+use crate::runtime::node::Node;
 
 const NEEDS_NODE: &str = "needs the feature `node` of the crate gridkv";
 
@@ -62,9 +62,9 @@ pub(crate) mod sockets {
     use gridkv_cluster::{TokenKey, WallTime};
 
     use crate::config::Config;
-    use crate::data::Data;
     use crate::error::{OpenError, wrong};
-    use crate::node::start::Extensions;
+    use crate::runtime::data::Data;
+    use crate::runtime::startup::Extensions;
     use crate::without_node::NEEDS_NODE;
 
     pub(crate) enum SocketFile {}

@@ -27,25 +27,25 @@ const LONG_FUNCTIONS: [&str; 0] = [];
 /// Files of `engine` that listen, serve the admin port, or belong to the command line.
 const SOCKET_PLACES: [&str; 5] = [
     "engine/src/admin",
-    "engine/src/cli/",
-    "engine/src/listen.rs",
-    "engine/src/otlp.rs",
-    "engine/src/tls.rs",
+    "engine/src/bin/gridkv/cli/",
+    "engine/src/runtime/sockets/listen.rs",
+    "engine/src/telemetry/otlp.rs",
+    "engine/src/runtime/sockets/tls.rs",
 ];
 
 /// Files of `engine` that keep configuration, users, identity, membership or the files of sockets, or read the machine's figures.
 const FILE_PLACES: [&str; 12] = [
-    "engine/src/cli/",
-    "engine/src/cluster/identity_files.rs",
-    "engine/src/cluster/state_writer.rs",
-    "engine/src/cluster/shut_out.rs",
-    "engine/src/cluster/start.rs",
+    "engine/src/bin/gridkv/cli/",
+    "engine/src/peers/identity_files.rs",
+    "engine/src/peers/state_writer.rs",
+    "engine/src/peers/shut_out.rs",
+    "engine/src/peers/start.rs",
     "engine/src/config/rewrite.rs",
-    "engine/src/cpus.rs",
-    "engine/src/listen.rs",
-    "engine/src/main.rs",
-    "engine/src/metrics.rs",
-    "engine/src/node/start.rs",
+    "engine/src/runtime/cpus.rs",
+    "engine/src/runtime/sockets/listen.rs",
+    "engine/src/bin/gridkv/main.rs",
+    "engine/src/telemetry/metrics.rs",
+    "engine/src/runtime/startup.rs",
     "engine/src/server/users/",
 ];
 

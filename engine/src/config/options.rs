@@ -1,6 +1,6 @@
 //! All options, with their defaults.
 
-use crate::remote::SnapshotTarget;
+use crate::backup::remote::SnapshotTarget;
 
 /// One option, for help texts and listings.
 #[derive(Clone, Copy, Debug)]

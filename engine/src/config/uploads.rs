@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cluster::some_time;
 use super::text::{Parsed, number, or_word};
-use crate::remote::SnapshotTarget;
+use crate::backup::remote::SnapshotTarget;
 
 /// The options about copies of snapshots on other machines. None of them can be changed while a node runs: clients
 /// must not choose a program for it to run.

@@ -20,11 +20,11 @@ use std::time::Duration;
 use rustix::event::epoll;
 
 use super::executor::{self, Executor, Urgency};
-use super::pump::Alarms;
 use super::tasks::ShardAccess;
-use crate::node::Node;
-use crate::node::start::{Seat, leave, note_end};
-use crate::spin;
+use crate::runtime::event_loop::Alarms;
+use crate::runtime::node::Node;
+use crate::runtime::spin;
+use crate::runtime::startup::{Seat, leave, note_end};
 
 /// How the thread wants the core to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

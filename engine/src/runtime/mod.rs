@@ -12,7 +12,7 @@
 //! ```
 //!
 //! [`CoreState`] is the state that commands use, [`Server`] the connections, and [`Runtime`] both; the
-//! loop that drives them is in [`pump`].
+//! loop that drives them is in [`event_loop`].
 //!
 //! # Invariants
 //!
@@ -22,30 +22,28 @@
 //! - A panic ends only the core that it happened on: its clients are disconnected, calls for its
 //!   shards fail with an error that says so, and the other cores go on.
 
+pub(crate) mod build;
 pub(crate) mod clock;
-pub(crate) mod counters;
+pub(crate) mod cpus;
+pub(crate) mod data;
 #[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
 mod disk;
-mod error_counts;
+pub(crate) mod event_loop;
 pub(crate) mod executor;
 #[expect(unsafe_code, reason = "the C library is handed a function")]
 pub(crate) mod fork;
 pub(crate) mod host;
-pub(crate) mod hot_keys;
-#[cfg(feature = "node")]
-pub(crate) mod latencies;
 pub(crate) mod mailbox;
-pub(crate) mod pump;
-pub(crate) mod rates;
-#[cfg(feature = "node")]
-pub(crate) mod redaction;
+pub(crate) mod node;
 pub(crate) mod routing;
-pub(crate) mod slowlog;
-pub(crate) mod spikes;
+pub(crate) mod shutdown;
+#[cfg(feature = "node")]
+pub(crate) mod sockets;
+pub(crate) mod spin;
+pub(crate) mod startup;
 mod stores;
 pub(crate) mod tasks;
-pub(crate) mod turns;
-pub(crate) mod waits;
+pub(crate) mod token_keys;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -63,27 +61,27 @@ use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
 use self::clock::wall_time;
-use self::counters::Counters;
-use self::hot_keys::HotKeys;
-#[cfg(feature = "node")]
-use self::latencies::{Begun, Latencies};
-use self::rates::{PerSecond, Rates};
-#[cfg(feature = "node")]
-use self::redaction::shown_words;
 use self::routing::Routing;
-use self::slowlog::{LogKind, Slowlog};
 use self::tasks::{ShardAccess, Tasks};
-use self::turns::{Longest, Turns};
-use self::waits::Queues;
-#[cfg(feature = "node")]
-use crate::cluster::{Cluster, LinkEvent};
 use crate::config::Config;
-use crate::node::Node;
+#[cfg(feature = "node")]
+use crate::peers::{Cluster, LinkEvent};
+use crate::runtime::node::Node;
 use crate::server::Server;
 #[cfg(feature = "node")]
 use crate::server::feed::Feed;
 #[cfg(feature = "node")]
 use crate::server::session::{Client, ParsedRequests};
+use crate::telemetry::counters::Counters;
+use crate::telemetry::hot_keys::HotKeys;
+use crate::telemetry::rates::{PerSecond, Rates};
+#[cfg(feature = "node")]
+use crate::telemetry::requests::latencies::{Begun, Latencies};
+#[cfg(feature = "node")]
+use crate::telemetry::requests::redaction::shown_words;
+use crate::telemetry::requests::slowlog::{LogKind, Slowlog};
+use crate::telemetry::turns::{Longest, Turns};
+use crate::telemetry::waits::Queues;
 
 /// The sizes of a request and its reply.
 #[derive(Clone, Copy, Debug)]

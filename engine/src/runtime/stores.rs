@@ -10,7 +10,7 @@ use gridkv_core::views::SAMPLED_ONE_IN;
 use super::clock::{since_epoch, wall_time};
 use super::{CoreState, Runtime};
 #[cfg(feature = "node")]
-use crate::cluster::replicas::Undelivered;
+use crate::peers::replicas::Undelivered;
 
 impl CoreState {
     /// The time of the present turn, as stores count it.

@@ -22,7 +22,7 @@ use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
 use super::executor::{self, Urgency};
-use super::turns::{Phase, Turns};
+use crate::telemetry::turns::{Phase, Turns};
 
 /// The reply of a task, piece after piece.
 pub(crate) type Pieces = Vec<Vec<u8>>;

@@ -12,12 +12,16 @@
 //! - The buffer of a receive goes back to the ring before the next turn.
 
 pub(crate) mod accept;
+#[cfg(feature = "node")]
+pub(crate) mod admin;
 pub(crate) mod commands;
 mod demand;
 pub(crate) mod feed;
 mod input;
 pub(crate) mod secure;
 pub(crate) mod session;
+#[cfg(feature = "node")]
+pub(crate) mod sockets;
 mod strangers;
 mod unread;
 pub(crate) mod users;
@@ -37,11 +41,11 @@ use smallvec::SmallVec;
 use self::demand::Demand;
 use self::input::{append, rest_of};
 use self::session::{Pause, Phase, Session};
-use crate::cluster::LinkEvent;
+use crate::peers::LinkEvent;
 use crate::runtime::CoreState;
-use crate::runtime::latencies::HeldRequests;
-use crate::runtime::waits::Reason;
-use crate::strangers::UnidentifiedPeers;
+use crate::runtime::sockets::strangers::UnidentifiedPeers;
+use crate::telemetry::requests::latencies::HeldRequests;
+use crate::telemetry::waits::Reason;
 
 /// Time for which a closed connection may still send before it is cut off.
 const LINGER: Duration = Duration::from_secs(1);

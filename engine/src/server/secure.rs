@@ -15,10 +15,10 @@ use super::session::{Phase, Session};
 use crate::config::{CertificateUser, TlsConfig};
 use crate::error::OpenError;
 use crate::runtime::CoreState;
-use crate::tls::{Identity, Secure};
+use crate::runtime::sockets::tls::{Identity, Secure};
 
 #[cfg(feature = "tls")]
-use crate::tls::{Files, NameKind};
+use crate::runtime::sockets::tls::{Files, NameKind};
 
 /// Time limit for the handshake.
 pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ impl TlsListener {
         let Some(address) = config.address else { return Ok(None) };
         let option = "tls_listen";
         let identity = identify(config).map_err(|problem| OpenError::Option { option, problem })?;
-        let listener = crate::listen::listen(address, option)?;
+        let listener = crate::runtime::sockets::listen::listen(address, option)?;
         let failed = |source| OpenError::Listen { address: address.to_string(), option, source };
         let address = listener.local_addr().map_err(failed)?;
         Ok(Some((Self { identity, address }, listener.into())))

@@ -1,4 +1,4 @@
-//! Clients that have not logged in, where a password is needed: [strangers](crate::strangers).
+//! Clients that have not logged in, where a password is needed: [strangers](crate::runtime::sockets::strangers).
 //!
 //! - They may take half of the places for clients (`max_clients`), and a newcomer that finds all taken gets the
 //!   place of a stranger.
@@ -19,7 +19,7 @@ use super::session::{Phase, Session};
 use crate::config::ClientAddress;
 use crate::runtime::CoreState;
 use crate::runtime::mailbox::Port;
-use crate::strangers::{Origin, Rules, UnidentifiedPeers};
+use crate::runtime::sockets::strangers::{Origin, Rules, UnidentifiedPeers};
 
 /// Most bytes of unfinished requests of all strangers of a core.
 const STRANGER_BYTES_MAX: usize = 4 << 20;

@@ -1,7 +1,7 @@
 //! Commands of tools for clusters: CLUSTER INFO, NODES, MYID, SHARDS, SLOTS, those about the keys of
 //! a slot, and GRIDKV CONSISTENCY and SCOPE.
 //!
-//! Slots are shown as they are placed ([`redis_view`](crate::cluster::redis_view)). Any node serves any key all the
+//! Slots are shown as they are placed ([`redis_view`](crate::peers::redis_view)). Any node serves any key all the
 //! same: no client is ever redirected.
 //!
 //! Commands about the keys of a slot use the node's own live copies, in a cluster or not.
@@ -19,10 +19,10 @@ use gridkv_core::shards::Shards;
 use super::node::Task;
 use super::scope::Scope;
 use super::{SessionCall, TaskCall, parse_level};
-use crate::cluster::redis_view::{Node, RedisClusterView};
-use crate::cluster::status::Status;
-use crate::handle::Handle;
-use crate::health::HealthVerdict;
+use crate::api::handle::Handle;
+use crate::api::health::HealthVerdict;
+use crate::peers::redis_view::{Node, RedisClusterView};
+use crate::peers::status::Status;
 
 /// Index places that one step of a walk over a slot's keys looks at: one to two hundred keys. At the end
 /// of a slot, the rest of a step is spent on the keys behind it.

@@ -3,10 +3,23 @@
 use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
-use super::{
-    RunTask, acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, pubsub,
-    scan, scripts, session, sync, transactions, two_keys,
-};
+use super::RunTask;
+use super::acl;
+use super::cluster;
+use super::docs;
+use super::info;
+use super::key_reports;
+use super::latency;
+use super::node;
+use super::pausing;
+use super::persistence;
+use super::pubsub;
+use super::scan;
+use super::scripts;
+use super::session;
+use super::sync;
+use super::transactions;
+use super::two_keys;
 use crate::runtime::executor::Urgency;
 
 const fn task(run: RunTask) -> Handler {

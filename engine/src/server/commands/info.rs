@@ -11,13 +11,13 @@ use gridkv_storage::LogStats;
 use super::TaskCall;
 use super::latency::{taken, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
-use crate::metrics::{
-    Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
-};
 use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
-use crate::runtime::latencies::Taken;
-use crate::runtime::waits::Waits;
+use crate::telemetry::metrics::{
+    Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
+};
+use crate::telemetry::requests::latencies::Taken;
+use crate::telemetry::waits::Waits;
 
 /// `INFO [section ...]`
 pub(super) fn info(call: TaskCall) -> Task {
@@ -300,7 +300,7 @@ fn info_replication(report: &mut String, _: &TaskCall, _: &Figures) {
 }
 
 fn info_cpu(report: &mut String, _: &TaskCall, _: &Figures) {
-    let usage = crate::metrics::cpu_seconds();
+    let usage = crate::telemetry::metrics::cpu_seconds();
     line(report, "used_cpu_sys", format!("{:.6}", usage.system));
     line(report, "used_cpu_user", format!("{:.6}", usage.user));
 }

@@ -10,9 +10,9 @@ use gridkv_core::shard::Key;
 use super::TaskCall;
 use super::latency::number;
 use super::node::Task;
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 use crate::runtime::Runtime;
-use crate::runtime::hot_keys::HotKey;
+use crate::telemetry::hot_keys::HotKey;
 
 /// Default number of keys in a report.
 const COUNT: usize = 10;

@@ -10,11 +10,11 @@ use gridkv_core::resp::Reply;
 
 use super::TaskCall;
 use super::node::Task;
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 use crate::runtime::Runtime;
-use crate::runtime::latencies::{Taken, Times};
-use crate::runtime::slowlog::{LogKind, SlowEntry};
-use crate::runtime::spikes::Spikes;
+use crate::telemetry::requests::latencies::{Taken, Times};
+use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
+use crate::telemetry::spikes::Spikes;
 
 /// The latencies of commands, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {

@@ -31,7 +31,7 @@ use gridkv_core::resp::{Protocol, Reply};
 
 use self::scope::Caller;
 use super::session::Client;
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 use crate::runtime::CoreState;
 use crate::runtime::executor::Urgency;
 use crate::runtime::tasks::Pieces;

@@ -12,10 +12,10 @@ use gridkv_storage::Durability;
 
 use super::session::describe;
 use super::{SessionCall, TaskCall};
+use crate::api::settings::{NewValues, Unchanged};
 use crate::config::{ClientAddress, Config};
 use crate::runtime::Runtime;
 use crate::server::session::Client;
-use crate::settings::{NewValues, Unchanged};
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 

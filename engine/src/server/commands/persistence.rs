@@ -5,7 +5,7 @@ use gridkv_core::commands::{is_word, text};
 
 use super::TaskCall;
 use super::node::Task;
-use crate::snapshot::{SnapshotError, start};
+use crate::backup::snapshot::{SnapshotError, start};
 
 impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {

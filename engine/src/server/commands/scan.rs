@@ -17,9 +17,9 @@ use gridkv_core::walk::listing::{Listing, NextStep};
 use super::TaskCall;
 use super::scope::leaders_of;
 use super::sync::all;
-use crate::cluster::redis_view::Leaders;
-use crate::handle::Handle;
-use crate::walk::{replicated, step_own};
+use crate::api::handle::Handle;
+use crate::api::scan::{replicated, step_own};
+use crate::peers::redis_view::Leaders;
 
 type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 

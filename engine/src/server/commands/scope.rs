@@ -19,7 +19,7 @@ use gridkv_core::commands::failure::Failure;
 
 use super::TaskCall;
 use super::transactions::Watches;
-use crate::cluster::redis_view::Leaders;
+use crate::peers::redis_view::Leaders;
 
 /// The keys that such commands use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use gridkv_core::shards::{Shards, for_all};
 use gridkv_core::walk::Cursor;
 
 use super::{SessionCall, TaskCall};
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
 use crate::runtime::executor::pause;

@@ -16,7 +16,7 @@ use gridkv_core::shards::Shards;
 use gridkv_core::transaction::{Transaction, Watch};
 
 use super::{SessionCall, TaskCall};
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

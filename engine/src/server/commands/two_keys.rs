@@ -33,7 +33,7 @@ use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
 
 use super::TaskCall;
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 type Task = Pin<Box<dyn Future<Output = Result>>>;

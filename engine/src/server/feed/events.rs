@@ -16,7 +16,7 @@ use gridkv_cluster::ValueType;
 
 use super::messages::limits;
 use super::{Feed, Told};
-use crate::changes::FollowedItem;
+use crate::api::changes::FollowedItem;
 use crate::runtime::CoreState;
 use crate::server::Server;
 

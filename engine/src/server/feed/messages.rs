@@ -12,9 +12,9 @@ use gridkv_net::ring::ConnectionId;
 
 use super::{Told, listening};
 use crate::runtime::CoreState;
-use crate::runtime::counters::Counters;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::telemetry::counters::Counters;
 
 /// However low `waiting_limit` is, the shared frames may hold this many messages of the maximum size.
 const SHARED_MESSAGE_COUNT_MIN: usize = 4;

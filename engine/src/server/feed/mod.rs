@@ -19,7 +19,7 @@ use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::session::{Client, Phase, Session};
-use crate::changes::Changes;
+use crate::api::changes::Changes;
 use crate::runtime::CoreState;
 
 #[derive(Debug)]

@@ -40,8 +40,8 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::runtime::latencies::{Begun, HeldRequests};
 use crate::runtime::{CoreState, Sizes};
+use crate::telemetry::requests::latencies::{Begun, HeldRequests};
 
 pub(crate) use self::client::{Client, ReplyMode};
 

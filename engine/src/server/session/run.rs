@@ -17,7 +17,7 @@ use gridkv_core::wait::{Done, DurablePoint};
 use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
-use crate::handle::Handle;
+use crate::api::handle::Handle;
 use crate::runtime::CoreState;
 use crate::runtime::executor::{Urgency, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};

@@ -1,0 +1,422 @@
+//! Several calls of the embedded API in one.
+
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_lite::future::block_on;
+use gridkv_cluster::replication::Level;
+use gridkv_cluster::{Token, Version};
+use gridkv_core::equivalent::{self, Words};
+use gridkv_core::error::Error;
+use gridkv_core::job::{Access, Job};
+use gridkv_core::resp::Value;
+use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard};
+use gridkv_core::shards::Shards;
+use gridkv_core::wait::{Done, DurablePoints};
+
+use crate::api::handle::Handle;
+use crate::runtime::mailbox::Message;
+use crate::runtime::spin;
+use crate::runtime::{CoreState, Runtime};
+
+enum Operation {
+    Get,
+    Set(Vec<u8>),
+    /// Boxed, as it is rare and large.
+    SetWith(Box<(Vec<u8>, SetOptions)>),
+    Delete,
+    Increment(i64),
+}
+
+/// The result of one operation of a [`Batch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BatchResult {
+    /// The value read by [`Batch::get`].
+    Value(Option<Vec<u8>>),
+    /// [`Batch::set`] has set the value.
+    Done,
+    /// The outcome of [`Batch::set_with`].
+    Set(SetOutcome),
+    /// Whether the key had a value before [`Batch::delete`].
+    Deleted(bool),
+    /// The sum after [`Batch::increment`].
+    Sum(i64),
+}
+
+impl BatchResult {
+    /// The value that a read has found.
+    ///
+    /// # Panics
+    ///
+    /// When the result is not that of a read.
+    pub(crate) fn into_value(self) -> Option<Vec<u8>> {
+        match self {
+            Self::Value(value) => value,
+            other => panic!("a read has no {other:?}"),
+        }
+    }
+}
+
+struct Item {
+    index: usize,
+    token: Token,
+    key: Vec<u8>,
+    operation: Operation,
+}
+
+impl Item {
+    const fn access(&self) -> Access {
+        if matches!(self.operation, Operation::Get) { Access::Read } else { Access::Write }
+    }
+}
+
+/// Operations that run together: one message per core, and the records of each core's keys are
+/// fetched into the processor's cache together. Each operation is atomic, but the batch is not.
+/// Operations on one key run in the order in which they were added.
+pub struct Batch {
+    handle: Handle,
+    cores: Vec<Vec<Item>>,
+    count: usize,
+}
+
+impl std::fmt::Debug for Batch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Batch").field("count", &self.count).finish_non_exhaustive()
+    }
+}
+
+impl Handle {
+    /// Several calls in one: one message per core instead of one per key.
+    #[must_use]
+    pub fn batch(&self) -> Batch {
+        Batch::new(self.clone())
+    }
+
+    /// The values of `keys`, in order, with one message per core instead of one per key.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get`], for the first key that cannot be read. [`Handle::batch`] has a result for
+    /// each key.
+    pub async fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Vec<u8>>>, Error> {
+        let add = |batch: Batch, key: K| batch.get(key.as_ref());
+        let results = keys.into_iter().fold(self.batch(), add).run().await;
+        results.into_iter().map(|result| result.map(BatchResult::into_value)).collect()
+    }
+}
+
+impl Batch {
+    pub(crate) fn new(handle: Handle) -> Self {
+        let cores = (0..handle.node().layout.core_count).map(|_| Vec::new()).collect();
+        Self { handle, cores, count: 0 }
+    }
+
+    /// Reads a key.
+    #[must_use]
+    pub fn get(self, key: impl Into<Vec<u8>>) -> Self {
+        self.add(key.into(), Operation::Get)
+    }
+
+    /// Sets a key to a value that does not expire.
+    #[must_use]
+    pub fn set(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
+        self.add(key.into(), Operation::Set(value.into()))
+    }
+
+    /// Sets a key to a value if the options' condition holds.
+    #[must_use]
+    pub fn set_with(
+        self,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Self {
+        self.add(key.into(), Operation::SetWith(Box::new((value.into(), options))))
+    }
+
+    /// Deletes a key.
+    #[must_use]
+    pub fn delete(self, key: impl Into<Vec<u8>>) -> Self {
+        self.add(key.into(), Operation::Delete)
+    }
+
+    /// Adds to the decimal integer under a key.
+    #[must_use]
+    pub fn increment(self, key: impl Into<Vec<u8>>, delta: i64) -> Self {
+        self.add(key.into(), Operation::Increment(delta))
+    }
+
+    /// The number of operations that were added.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Whether no operation was added.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Runs the operations. The results are in the order in which the operations were added.
+    pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
+        let mut results: Vec<Result<BatchResult, Error>> = vec![Err(Error::Closed); self.count];
+        let mut answers = Vec::new();
+        for (core, mut items) in self.cores.into_iter().enumerate() {
+            // A read must neither overtake a write nor an earlier read of its key, which is still to run on the core.
+            if self.handle.may_share() && items.iter().all(|item| item.access() == Access::Read) {
+                let mut missed = BTreeSet::new();
+                items.retain(|item| {
+                    let read = || self.handle.read_shared(&item.key, |hit| hit.value());
+                    let Some(value) = (!missed.contains(&item.token)).then(read).flatten() else {
+                        missed.insert(item.token);
+                        return true;
+                    };
+                    results[item.index] = Ok(BatchResult::Value(value));
+                    false
+                });
+            }
+            if items.is_empty() {
+                continue;
+            }
+            let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
+            let (answer, receiver) = oneshot::async_channel();
+            let level = self.handle.level();
+            let work = move |runtime: &mut Runtime| run_items(runtime, items, level, answer);
+            let call = Message::Items(Box::new(work));
+            match self.handle.post(core, call).await {
+                Ok(()) => answers.push((indexes, receiver)),
+                Err(error) => fail(&mut results, &indexes, &error),
+            }
+        }
+        for (indexes, answer) in answers {
+            match self.handle.wait_for(answer).await {
+                Ok(done) => {
+                    for (index, result) in indexes.into_iter().zip(done) {
+                        results[index] = result;
+                    }
+                }
+                Err(_) => fail(&mut results, &indexes, &Error::Interrupted),
+            }
+        }
+        results
+    }
+
+    /// Like [`Batch::run`], but blocks the calling thread.
+    #[must_use]
+    pub fn run_blocking(self) -> Vec<Result<BatchResult, Error>> {
+        if spin::is_core() {
+            return vec![Err(Error::OnCore); self.count];
+        }
+        spin::blocked(|| block_on(self.run()))
+    }
+
+    fn add(mut self, key: Vec<u8>, operation: Operation) -> Self {
+        let token = self.handle.token_of(&key);
+        let core = self.handle.node().layout.core_of(token);
+        self.cores[core].push(Item { index: self.count, token, key, operation });
+        self.count += 1;
+        self
+    }
+}
+
+fn fail(results: &mut [Result<BatchResult, Error>], indexes: &[usize], error: &Error) {
+    for index in indexes {
+        results[*index] = Err(error.clone());
+    }
+}
+
+type ItemResult = Result<BatchResult, Error>;
+
+/// The results of one core's items, while some are outstanding.
+#[derive(Default)]
+struct Collector {
+    results: Vec<Option<ItemResult>>,
+    left: usize,
+    answer: Option<oneshot::Sender<Vec<ItemResult>>>,
+}
+
+impl Collector {
+    /// Stores one result. The last one completes the answer, which is sent.
+    fn take(&mut self, slot: usize, result: ItemResult) {
+        assert!(self.results[slot].is_none(), "an item has one result");
+        self.results[slot] = Some(result);
+        self.left -= 1;
+        if self.left == 0 {
+            let answer = self.answer.take().expect("a batch is answered once");
+            send(answer, std::mem::take(&mut self.results));
+        }
+    }
+}
+
+fn send(answer: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
+    let results = results.into_iter().map(|it| it.expect("each item has a result")).collect();
+    // The receiver may have been dropped.
+    let _ = answer.send(results);
+}
+
+/// Locked by one core's thread only: a batch has one for each core.
+type Shared = Arc<Mutex<Collector>>;
+
+fn lock(shared: &Shared) -> MutexGuard<'_, Collector> {
+    // A panic ends the core, the only thread that would lock it again.
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// An item that has to wait, either to run or to become durable.
+struct Late {
+    item: Item,
+    slot: usize,
+    result: Option<ItemResult>,
+    level: Level,
+    collector: Arc<Mutex<Collector>>,
+}
+
+impl Job for Late {
+    fn access(&self) -> Access {
+        self.item.access()
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.item.key
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let value_bytes = match &self.item.operation {
+            Operation::Set(value) => value.len(),
+            Operation::SetWith(write) => write.0.len(),
+            Operation::Get | Operation::Delete | Operation::Increment(_) => 0,
+        };
+        size_of::<Self>() + self.item.key.len() + value_bytes
+    }
+
+    fn level(&self) -> Level {
+        self.level
+    }
+
+    fn token(&self) -> Option<Token> {
+        Some(self.item.token)
+    }
+
+    fn can_wait(&self) -> bool {
+        true
+    }
+
+    fn run(&mut self, shards: &mut Shards) {
+        self.result = Some(run_item(shards.of(self.item.token), &self.item));
+    }
+
+    fn on_version(&mut self, version: Version) {
+        if let Some(Ok(BatchResult::Set(outcome))) = &mut self.result {
+            outcome.stamp(version);
+        }
+    }
+
+    fn command(&self) -> Option<Words> {
+        match &self.item.operation {
+            Operation::Get | Operation::Set(_) => None,
+            Operation::SetWith(write) => equivalent::set(&self.item.key, &write.0, &write.1),
+            Operation::Delete => Some(equivalent::delete(&self.item.key)),
+            Operation::Increment(delta) => Some(equivalent::increment(&self.item.key, *delta)),
+        }
+    }
+
+    fn replied(&mut self, reply: Value) -> bool {
+        let result = match &self.item.operation {
+            Operation::Get | Operation::Set(_) => None,
+            Operation::SetWith(_) => equivalent::outcome(reply).map(BatchResult::Set),
+            Operation::Delete => equivalent::flag(reply).map(BatchResult::Deleted),
+            Operation::Increment(_) => equivalent::integer(reply).map(BatchResult::Sum),
+        };
+        self.result = result.map(Ok);
+        self.result.is_some()
+    }
+
+    fn finish(self: Box<Self>, end: Result<(), Error>) {
+        let Self { slot, result, collector, .. } = *self;
+        let result = end.and_then(|()| result.expect("the job has run"));
+        lock(&collector).take(slot, result);
+    }
+}
+
+/// Runs the items of one core. Items that have to wait become jobs of their own.
+fn run_items(
+    runtime: &mut Runtime,
+    items: Vec<Item>,
+    level: Level,
+    answer: oneshot::Sender<Vec<ItemResult>>,
+) {
+    const CHUNK: usize = 16;
+    let shared = OnceCell::new();
+    let mut results = Vec::with_capacity(items.len());
+    let mut items = items.into_iter();
+    while !items.as_slice().is_empty() {
+        let (mut tokens, mut count) = ([Token::MIN; CHUNK], 0);
+        for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
+            (*token, count) = (item.token, count + 1);
+        }
+        runtime.state.core.shards.prefetch(&tokens[..count]);
+        for item in items.by_ref().take(count) {
+            let slot = results.len();
+            results.push(start_item(&mut runtime.state, item, slot, level, &shared));
+        }
+    }
+    match shared.into_inner() {
+        None => send(answer, results),
+        Some(shared) => {
+            // No waiting item can have finished meanwhile.
+            let left = results.iter().filter(|result| result.is_none()).count();
+            *lock(&shared) = Collector { results, left, answer: Some(answer) };
+        }
+    }
+}
+
+/// Runs one item; `None` when its result comes later.
+fn start_item(
+    state: &mut CoreState,
+    item: Item,
+    slot: usize,
+    level: Level,
+    shared: &OnceCell<Shared>,
+) -> Option<ItemResult> {
+    let late = |item, result| {
+        let collector = Arc::clone(shared.get_or_init(Shared::default));
+        Box::new(Late { item, slot, result, level, collector })
+    };
+    match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
+        Some(Done { result, hold: None }) => {
+            if item.access() == Access::Read {
+                state.core.publish(Key { bytes: &item.key, token: item.token }, level);
+            }
+            return Some(result);
+        }
+        Some(Done { result, hold: Some(hold) }) => {
+            state.core.finish(late(item, Some(result)), DurablePoints::from([hold]));
+        }
+        None => state.core.defer(late(item, None)),
+    }
+    None
+}
+
+fn run_item(shard: &mut Shard, item: &Item) -> ItemResult {
+    let key = Key { bytes: &item.key, token: item.token };
+    Ok(match &item.operation {
+        Operation::Get => {
+            BatchResult::Value(shard.read_if_string(key)?.map(|record| record.value.to_vec()))
+        }
+        Operation::Set(value) => {
+            shard.write(key, value, None)?;
+            BatchResult::Done
+        }
+        Operation::SetWith(write) => {
+            BatchResult::Set(shard.set_with(key.bytes, &write.0, &write.1)?)
+        }
+        Operation::Delete => BatchResult::Deleted(shard.remove(key)?),
+        Operation::Increment(delta) => BatchResult::Sum(shard.add(key, *delta)?),
+    })
+}

@@ -1,0 +1,489 @@
+//! The embedded API for threads without an executor.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use gridkv_cluster::Version;
+use gridkv_core::error::{Error, Outcome};
+use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
+use gridkv_core::walk::Cursor;
+use gridkv_storage::{LogStats, Stats};
+
+use crate::api::changes::{BlockingChanges, ChangeCursor};
+use crate::api::handle::Handle;
+use crate::api::health::{ClusterMember, Health};
+use crate::api::scan::{BlockingKeys, ScanPage};
+use crate::api::value::ValueGuard;
+use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
+use crate::runtime::spin;
+
+/// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
+/// [`Error::OnCore`].
+#[derive(Clone, Debug)]
+pub struct Blocking {
+    handle: Handle,
+    /// The longest time that a call may take.
+    limit: Option<Duration>,
+}
+
+impl Handle {
+    /// The same calls for threads without an executor.
+    #[must_use]
+    pub fn blocking(&self) -> Blocking {
+        Blocking { handle: self.clone(), limit: None }
+    }
+}
+
+impl Blocking {
+    /// The same calls with a time limit, after which they fail with [`Error::TimedOut`]. Iterators that a call
+    /// returns have no limit. For futures, use the timeout of their runtime:
+    /// `tokio::time::timeout(limit, store.get(key))`.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
+    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
+    /// let store = engine.handle().blocking().with_timeout(Duration::from_secs(10));
+    /// assert_eq!(store.get("key")?, None);
+    /// # engine.shutdown()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_timeout(&self, limit: Duration) -> Self {
+        Self { limit: Some(limit), ..self.clone() }
+    }
+
+    /// Blocks until a call of this engine has ended, such as [`Handle::publish`], or one of a
+    /// [`HashHandle`](crate::HashHandle), a [`Keyspace`](crate::Keyspace) or a [`Typed`](crate::Typed).
+    ///
+    /// # Errors
+    ///
+    /// Those of the call, and as [`Blocking::set`].
+    pub fn wait<T, E: From<Error>>(
+        &self,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        self.wait_or(Outcome::Unknown, call)
+    }
+
+    /// Waits for a call that only reads.
+    ///
+    /// # Errors
+    ///
+    /// As [`Blocking::wait`].
+    fn read<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.wait_or(Outcome::NotApplied, call)
+    }
+
+    fn wait_or<T, E: From<Error>>(
+        &self,
+        outcome: Outcome,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        if spin::is_core() {
+            return Err(Error::OnCore.into());
+        }
+        let mut call = pin!(call);
+        spin::blocked(|| {
+            // Most reads need no waker.
+            if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+            {
+                return result;
+            }
+            let Some(limit) = self.limit else { return block_on(call) };
+            block_within(limit, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
+        })
+    }
+
+    /// Blocking form of [`Handle::get`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get`].
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        self.read(self.handle.get(key))
+    }
+
+    /// Blocking form of [`Handle::get_ref`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_ref`].
+    pub fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
+        self.read(self.handle.get_ref(key))
+    }
+
+    /// Blocking form of [`Handle::get_or_try_insert_with`]. A time limit does not interrupt `load`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_or_try_insert_with`].
+    pub fn get_or_try_insert_with<E: From<Error>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        expiry: Expiry,
+        load: impl FnOnce() -> Result<Vec<u8>, E>,
+    ) -> Result<Vec<u8>, E> {
+        self.wait(self.handle.get_or_try_insert_with(key, expiry, async { load() }))
+    }
+
+    /// Blocking form of [`Handle::get_versioned`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_versioned`].
+    pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
+        self.read(self.handle.get_versioned(key))
+    }
+
+    /// Blocking form of [`Handle::set`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::set`].
+    pub fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        self.wait(self.handle.set(key, value))
+    }
+
+    /// Blocking form of [`Handle::set_with`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::set_with`].
+    pub fn set_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        self.wait(self.handle.set_with(key, value, options))
+    }
+
+    /// Blocking form of [`Handle::compare_and_set`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::compare_and_set`].
+    pub fn compare_and_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        version: Version,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<SetOutcome, Error> {
+        self.wait(self.handle.compare_and_set(key, version, value))
+    }
+
+    /// Blocking form of [`Handle::delete`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::delete`].
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.wait(self.handle.delete(key))
+    }
+
+    /// Blocking form of [`Handle::get_many`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_many`].
+    pub fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Vec<u8>>>, Error> {
+        self.read(self.handle.get_many(keys))
+    }
+
+    /// Blocking form of [`Handle::get_and_expire`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::get_and_expire`].
+    pub fn get_and_expire(
+        &self,
+        key: impl AsRef<[u8]>,
+        expiry: Expiry,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        self.wait(self.handle.get_and_expire(key, expiry))
+    }
+
+    /// Blocking form of [`Handle::take`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::take`].
+    pub fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        self.wait(self.handle.take(key))
+    }
+
+    /// Blocking form of [`Handle::compare_and_delete`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::compare_and_delete`].
+    pub fn compare_and_delete(
+        &self,
+        key: impl AsRef<[u8]>,
+        version: Version,
+    ) -> Result<bool, Error> {
+        self.wait(self.handle.compare_and_delete(key, version))
+    }
+
+    /// Blocking form of [`Handle::append`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::append`].
+    pub fn append(
+        &self,
+        key: impl AsRef<[u8]>,
+        suffix: impl Into<Vec<u8>>,
+    ) -> Result<usize, Error> {
+        self.wait(self.handle.append(key, suffix))
+    }
+
+    /// An iterator over all keys: see [`Handle::keys`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OnCore`]; each item has its own error, as with [`Keys::next`](crate::Keys::next).
+    pub fn keys(&self) -> Result<BlockingKeys, Error> {
+        self.wait(async { Ok(BlockingKeys(self.handle.keys())) })
+    }
+
+    /// An iterator over changes, which waits for each and ends when the engine has ended: see
+    /// [`Handle::changes`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OnCore`], and as [`Handle::changes`].
+    pub fn changes(&self) -> Result<BlockingChanges, Error> {
+        self.wait(async { self.handle.changes() }).map(BlockingChanges)
+    }
+
+    /// An iterator over changes from a cursor on: see [`Handle::changes_since`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Blocking::changes`].
+    pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<BlockingChanges, Error> {
+        self.wait(async { self.handle.changes_since(cursor) }).map(BlockingChanges)
+    }
+
+    /// Blocking form of [`Handle::sync`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::sync`].
+    pub fn sync(&self) -> Result<(), Error> {
+        self.wait(self.handle.sync())
+    }
+
+    /// Blocking form of [`Handle::health`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::health`].
+    pub fn health(&self) -> Result<Health, Error> {
+        self.read(self.handle.health())
+    }
+
+    /// Blocking form of [`Handle::scan`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::scan`].
+    pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
+        self.read(self.handle.scan(from, prefix))
+    }
+
+    /// Blocking form of [`Handle::members`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::members`].
+    #[cfg(feature = "node")]
+    pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
+        self.read(self.handle.members())
+    }
+
+    /// Blocking form of [`Handle::metrics`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::metrics`].
+    pub fn metrics(&self) -> Result<String, Error> {
+        self.read(self.handle.metrics())
+    }
+
+    /// Blocking form of [`Handle::wait_ready`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::wait_ready`].
+    pub fn wait_ready(&self) -> Result<(), Error> {
+        self.read(self.handle.wait_ready())
+    }
+
+    /// Blocking form of [`Handle::exists`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::exists`].
+    pub fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.read(self.handle.exists(key))
+    }
+
+    /// Blocking form of [`Handle::increment`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::increment`].
+    pub fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
+        self.wait(self.handle.increment(key, delta))
+    }
+
+    /// Blocking form of [`Handle::expire`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::expire`].
+    pub fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
+        self.wait(self.handle.expire(key, expiry))
+    }
+
+    /// Blocking form of [`Handle::time_to_live`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::time_to_live`].
+    pub fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Option<Duration>>, Error> {
+        self.read(self.handle.time_to_live(key))
+    }
+
+    /// Blocking form of [`Handle::run_on`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::run_on`].
+    pub fn run_on<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        work: impl FnOnce(&mut Shard) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.wait(self.handle.run_on(key, work))
+    }
+
+    /// Blocking form of [`Handle::transaction`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::transaction`].
+    pub fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        self.wait(self.handle.transaction(key, work))
+    }
+
+    /// Blocking form of [`Handle::update`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::update`].
+    pub fn update<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        self.wait(self.handle.update(key, change))
+    }
+
+    /// Blocking form of [`Handle::update_with`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::update_with`].
+    pub fn update_with<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        self.wait(self.handle.update_with(key, change))
+    }
+
+    /// Blocking form of [`Handle::run_on_all`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::run_on_all`].
+    pub fn run_on_all<T: Send + 'static>(
+        &self,
+        work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
+    ) -> Result<Vec<T>, Error> {
+        self.wait(self.handle.run_on_all(work))
+    }
+
+    /// Blocking form of [`Handle::snapshot`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::snapshot`].
+    pub fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
+        self.wait(self.handle.snapshot(name))
+    }
+
+    /// Blocking form of [`Handle::log_stats`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::log_stats`].
+    pub fn log_stats(&self) -> Result<Option<LogStats>, Error> {
+        self.read(self.handle.log_stats())
+    }
+
+    /// Blocking form of [`Handle::stats`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::stats`].
+    pub fn stats(&self) -> Result<Stats, Error> {
+        self.read(self.handle.stats())
+    }
+
+    /// Blocking form of [`Handle::clear`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::clear`].
+    pub fn clear(&self) -> Result<(), Error> {
+        self.wait(self.handle.clear())
+    }
+}
+
+/// Runs a future on this thread for at most `limit`; `None` when it was not ready by then.
+pub(crate) fn block_within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+    let (parker, unparker) = parking::pair();
+    let waker = Waker::from(unparker);
+    let mut context = Context::from_waker(&waker);
+    // A limit that the clock cannot represent counts as none.
+    let deadline = Instant::now().checked_add(limit);
+    let mut future = pin!(future);
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
+            return Some(output);
+        }
+        match deadline {
+            None => parker.park(),
+            // Whether woken or not, an answer that has come is taken.
+            Some(deadline) if Instant::now() < deadline => {
+                parker.park_deadline(deadline);
+            }
+            Some(_) => return None,
+        }
+    }
+}

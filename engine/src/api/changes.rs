@@ -1,0 +1,450 @@
+//! The change feed: every change that this node applies, in order, shard by shard.
+//!
+//! Each shard keeps its latest changes in a ring without locks ([`gridkv_storage::changes`]), from which any number of
+//! followers read on their own threads. A core with new changes notifies the followers once a turn.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::pin::Pin;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use event_listener::{Event, EventListener};
+use futures_lite::Stream;
+use futures_lite::future::block_on;
+use gridkv_cluster::hash::Fields;
+use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
+use gridkv_core::error::Error;
+use gridkv_core::shard::FieldMap;
+use gridkv_storage::changes::{ChangeLog, ChangeReader, Seen, change_log};
+use gridkv_storage::sync_log::Sequence;
+use rkyv::util::AlignedVec;
+
+use crate::api::handle::Handle;
+use crate::runtime::node::Node;
+
+/// State shared by followers and cores.
+pub(crate) struct Followed {
+    readers: Vec<OnceLock<ChangeReader>>,
+    /// Notified when there are new changes.
+    event: Event,
+    /// Set when there will be no more changes.
+    is_over: AtomicBool,
+    /// Whether each core is to be woken when there are new changes.
+    cores: Vec<AtomicBool>,
+}
+
+impl Followed {
+    pub(crate) fn new(shard_count: u16, core_count: usize) -> Self {
+        let cores = std::iter::repeat_with(AtomicBool::default).take(core_count).collect();
+        let readers = std::iter::repeat_with(OnceLock::new).take(usize::from(shard_count));
+        Self {
+            readers: readers.collect(),
+            event: Event::new(),
+            is_over: AtomicBool::new(false),
+            cores,
+        }
+    }
+
+    /// Opens the change log of a shard, which gets an equal part of the `bytes` of the node.
+    pub(crate) fn open(&self, shard: u16, bytes: usize) -> ChangeLog {
+        let (log, reader) = change_log(bytes / self.readers.len());
+        assert!(self.readers[usize::from(shard)].set(reader).is_ok(), "a shard is opened once");
+        log
+    }
+
+    /// Tells followers that there are new changes.
+    pub(crate) fn announce(&self) {
+        self.event.notify(usize::MAX);
+    }
+
+    /// The cores that have clients which follow changes, and that may sleep.
+    pub(crate) fn cores(&self) -> impl Iterator<Item = usize> {
+        let cores = self.cores.iter().enumerate();
+        cores.filter(|(_, follows)| follows.load(Ordering::Relaxed)).map(|(core, _)| core)
+    }
+
+    /// Ends the feed: no core writes any more.
+    pub(crate) fn end(&self) {
+        self.is_over.store(true, Ordering::Release);
+        self.announce();
+    }
+
+    fn reader(&self, shard: usize) -> &ChangeReader {
+        self.readers[shard].get().expect("an engine is open when its shards are")
+    }
+}
+
+/// One item that a follower reads.
+pub(crate) enum FollowedItem<'a> {
+    /// A key has a new value, or was deleted.
+    Changed(Mutation<'a>),
+    /// All keys of this shard are gone.
+    Cleared(u16),
+    /// More was written in this shard than the log keeps: some changes were missed.
+    Lagged(u16),
+}
+
+/// A change that this node has applied: see [`Handle::changes`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// A key was set to a value.
+    Set {
+        /// The key.
+        key: Vec<u8>,
+        /// Its value.
+        value: Vec<u8>,
+        /// The version that wrote it.
+        version: Version,
+        /// When the key expires. No change is reported at that time.
+        expires_at: Option<WallTime>,
+    },
+    /// A hash was made or changed.
+    Hash {
+        /// The key.
+        key: Vec<u8>,
+        /// All its fields after the change.
+        fields: FieldMap,
+        /// When some of them expire. No change is reported at that time.
+        field_expiries: BTreeMap<Vec<u8>, WallTime>,
+        /// The version that wrote it.
+        version: Version,
+        /// When the key expires.
+        expires_at: Option<WallTime>,
+    },
+    /// A key was deleted.
+    Deleted {
+        /// The key.
+        key: Vec<u8>,
+        /// The version that deleted it.
+        version: Version,
+    },
+    /// All keys of a shard are gone.
+    Cleared {
+        /// The shard: see [`Handle::shard_of`].
+        shard: u16,
+    },
+    /// More was written in a shard than the log keeps (`change_log`) before it was read here. Values known for its
+    /// keys may be out of date: read them again after this.
+    Lagged {
+        /// The shard: see [`Handle::shard_of`].
+        shard: u16,
+    },
+}
+
+/// A position in the changes of an engine ([`Changes::cursor`]). It can be kept as text, and is valid for as long as
+/// the engine runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangeCursor {
+    run_id: String,
+    next: Vec<u64>,
+}
+
+impl fmt::Display for ChangeCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.run_id)?;
+        self.next.iter().try_for_each(|next| write!(f, ".{next}"))
+    }
+}
+
+/// The text is not that of a [`ChangeCursor`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a place among changes")]
+pub struct ChangeCursorError;
+
+impl FromStr for ChangeCursor {
+    type Err = ChangeCursorError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut parts = text.split('.');
+        let run_id = parts.next().unwrap_or_default().to_owned();
+        let next: Result<Vec<u64>, _> = parts.map(str::parse).collect();
+        match next {
+            Ok(next) if !run_id.is_empty() && !next.is_empty() => Ok(Self { run_id, next }),
+            _ => Err(ChangeCursorError),
+        }
+    }
+}
+
+impl Handle {
+    /// The changes that this node applies from now on: writes of clients and of this process, and copies from other
+    /// nodes. Changes of one key come in order, those of different shards in any order. A change that a crash could
+    /// take back is not shown before it is on disk, which may be a moment after its write was answered. Expiry and
+    /// eviction of a key are not reported.
+    ///
+    /// The latest changes are kept in memory, up to `change_log` bytes ([`Builder::change_log`]); the cores never wait
+    /// for a slow follower.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use gridkv::Change;
+    ///
+    /// let engine = gridkv::Engine::builder().cores(1).storage("memory").change_log(1 << 20).open()?;
+    /// let store = engine.handle().blocking();
+    /// let mut changes = store.changes()?;
+    /// store.set("greeting", "hello")?;
+    /// match changes.next() {
+    ///     Some(Change::Set { key, value, .. }) => assert_eq!((&key[..], &value[..]), (&b"greeting"[..], &b"hello"[..])),
+    ///     other => panic!("{other:?}"),
+    /// }
+    /// # engine.shutdown()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ChangeLogOff`] when the engine keeps no changes.
+    ///
+    /// [`Builder::change_log`]: crate::Builder::change_log
+    pub fn changes(&self) -> Result<Changes, Error> {
+        Changes::of(self.node())
+    }
+
+    /// Like [`Handle::changes`], from the position of `cursor`. If the cursor is from another run of the engine,
+    /// all shards begin with [`Change::Lagged`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::changes`].
+    pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<Changes, Error> {
+        let mut changes = self.changes()?;
+        if cursor.run_id == self.node().run_id && cursor.next.len() == changes.next.len() {
+            // A position that was never given out must not lie behind the end.
+            let known = cursor.next.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
+            changes.next = known.zip(&changes.next).map(|(known, end)| known.min(*end)).collect();
+        } else {
+            changes.lagged = (0..self.shard_count()).collect();
+        }
+        Ok(changes)
+    }
+}
+
+/// A follower of changes: see [`Handle::changes`]. Also a [`Stream`]. It ends when the engine has ended.
+pub struct Changes {
+    node: Arc<Node>,
+    next: Vec<Sequence>,
+    /// Shards for which [`Change::Lagged`] is still to be reported.
+    lagged: Vec<u16>,
+    /// The core whose clients it serves, if any.
+    core: Option<usize>,
+    /// The shard to look at next.
+    turn: usize,
+    prefix: Vec<u8>,
+    buffer: AlignedVec,
+    listener: Option<EventListener>,
+}
+
+impl fmt::Debug for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").field("next", &self.next).finish_non_exhaustive()
+    }
+}
+
+impl Changes {
+    /// Follows a node's changes from now on.
+    fn of(node: &Arc<Node>) -> Result<Self, Error> {
+        let followed = node.followed.as_ref().ok_or(Error::ChangeLogOff)?;
+        let shards = 0..followed.readers.len();
+        let next = shards.map(|shard| followed.reader(shard).next()).collect();
+        Ok(Self::new(Arc::clone(node), next))
+    }
+
+    /// Like [`Handle::changes`], for the clients of a core, which is woken when there are changes.
+    pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
+        let mut changes = Self::of(node)?;
+        changes.core = Some(core);
+        changes.followed().cores[core].store(true, Ordering::Relaxed);
+        Ok(changes)
+    }
+
+    fn followed(&self) -> &Followed {
+        self.node.followed.as_ref().expect("the node keeps its changes")
+    }
+
+    /// Whether there is a change to see.
+    pub(crate) fn has_more(&self) -> bool {
+        let mut ends = self.followed().readers.iter().flat_map(OnceLock::get).zip(&self.next);
+        !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
+    }
+
+    fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
+        let (lagged, prefix, buffer) = (Vec::new(), Vec::new(), AlignedVec::new());
+        Self { node, next, lagged, core: None, turn: 0, prefix, buffer, listener: None }
+    }
+
+    /// Reports only changes of keys that begin with `prefix`, and those of whole shards.
+    #[must_use]
+    pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// The position after the last change that was returned, for [`Handle::changes_since`].
+    #[must_use]
+    pub fn cursor(&self) -> ChangeCursor {
+        let next = self.next.iter().map(|next| next.0).collect();
+        ChangeCursor { run_id: self.node.run_id.clone(), next }
+    }
+
+    /// Waits for the next change; `None` when the engine has ended. If the future is dropped early, no change is
+    /// lost.
+    pub async fn next(&mut self) -> Option<Change> {
+        std::future::poll_fn(|context| self.poll_change(context)).await
+    }
+
+    /// The next change, if there is one already.
+    pub fn try_next(&mut self) -> Option<Change> {
+        self.find(|found| match found {
+            FollowedItem::Changed(Mutation {
+                key,
+                value: Some(value),
+                value_type: ValueType::Hash,
+                version,
+                expires_at,
+            }) => {
+                let hash = Fields::of(value);
+                let live = || hash.live(version.timestamp.wall());
+                Change::Hash {
+                    key: key.to_vec(),
+                    fields: live().map(|it| (it.name.to_vec(), it.value.to_vec())).collect(),
+                    field_expiries: live()
+                        .filter_map(|it| Some((it.name.to_vec(), it.expires_at?)))
+                        .collect(),
+                    version,
+                    expires_at: hash.key_expiry(expires_at),
+                }
+            }
+            FollowedItem::Changed(Mutation { key, value, version, expires_at, .. }) => {
+                let key = key.to_vec();
+                match value.map(<[u8]>::to_vec) {
+                    Some(value) => Change::Set { key, value, version, expires_at },
+                    None => Change::Deleted { key, version },
+                }
+            }
+            FollowedItem::Cleared(shard) => Change::Cleared { shard },
+            FollowedItem::Lagged(shard) => Change::Lagged { shard },
+        })
+    }
+
+    /// Like [`Changes::try_next`], without copying: `see` takes what it needs.
+    pub(crate) fn find<T>(&mut self, see: impl FnOnce(FollowedItem<'_>) -> T) -> Option<T> {
+        if let Some(shard) = self.lagged.pop() {
+            return Some(see(FollowedItem::Lagged(shard)));
+        }
+        let followed = self.node.followed.as_ref().expect("the node keeps its changes");
+        let shard_count = self.next.len();
+        for _ in 0..shard_count {
+            let shard = self.turn;
+            let index = u16::try_from(shard).expect("shards are counted with 16 bits");
+            let reader = followed.reader(shard);
+            loop {
+                let at = self.next[shard];
+                let seen = reader.read(at, &mut self.buffer);
+                self.next[shard] = match seen {
+                    Seen::End => break,
+                    Seen::Overrun { oldest } => oldest,
+                    Seen::Changed(_) | Seen::Cleared(_) => at.next(),
+                };
+                match seen {
+                    Seen::Overrun { .. } => return Some(see(FollowedItem::Lagged(index))),
+                    Seen::Cleared(_) => return Some(see(FollowedItem::Cleared(index))),
+                    Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
+                        return Some(see(FollowedItem::Changed(it.without_receipts())));
+                    }
+                    _ => {}
+                }
+            }
+            self.turn = (shard + 1) % shard_count;
+        }
+        None
+    }
+
+    fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
+        loop {
+            let node = Arc::clone(&self.node);
+            let followed = node.followed.as_ref().expect("the node keeps its changes");
+            // Read before the changes, so that none before the end is missed.
+            let is_over = followed.is_over.load(Ordering::Acquire);
+            if let Some(change) = self.try_next() {
+                return Poll::Ready(Some(change));
+            }
+            if is_over {
+                return Poll::Ready(None);
+            }
+            match &mut self.listener {
+                // Changes before it listened are looked for once more.
+                None => self.listener = Some(followed.event.listen()),
+                Some(listener) => {
+                    ready!(Pin::new(listener).poll(context));
+                    self.listener = None;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Changes {
+    fn drop(&mut self) {
+        if let Some(core) = self.core {
+            self.followed().cores[core].store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Stream for Changes {
+    type Item = Change;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Change>> {
+        self.poll_change(context)
+    }
+}
+
+/// [`Changes`] for a thread without an executor: an iterator that waits for each change.
+#[derive(Debug)]
+pub struct BlockingChanges(pub(crate) Changes);
+
+impl BlockingChanges {
+    /// Reports only changes of keys that begin with `prefix`: see [`Changes::prefix`].
+    #[must_use]
+    pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
+        Self(self.0.prefix(prefix))
+    }
+
+    /// The position after the last change: see [`Changes::cursor`].
+    #[must_use]
+    pub fn cursor(&self) -> ChangeCursor {
+        self.0.cursor()
+    }
+
+    /// The next change, if there is one already: see [`Changes::try_next`].
+    pub fn try_next(&mut self) -> Option<Change> {
+        self.0.try_next()
+    }
+}
+
+impl Iterator for BlockingChanges {
+    type Item = Change;
+
+    fn next(&mut self) -> Option<Change> {
+        block_on(self.0.next())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text of a place is read again and no other.
+    #[test]
+    fn position_round_trips_as_text() {
+        let cursor = ChangeCursor { run_id: "ab12".to_owned(), next: vec![1, 77] };
+        assert_eq!(cursor.to_string().parse(), Ok(cursor));
+        for text in ["", "ab12", ".1", "ab12.x", "ab12.1.", "ab12.-1"] {
+            assert_eq!(text.parse::<ChangeCursor>(), Err(ChangeCursorError), "{text}");
+        }
+    }
+}

@@ -1,0 +1,399 @@
+//! Keyspaces: named sets of keys that are listed, and dropped at once.
+//!
+//! ```text
+//!   gridkv:keyspaces            the catalog: a line with the number of drops that are not swept, then "ID NAME" for each
+//!   gridkv:keyspace:ID:KEY      a key of a keyspace; ID is 16 hexadecimal digits, drawn at random
+//! ```
+//!
+//! Both are ordinary keys, so they are as durable as others, and have the same copies in a cluster. A drop is one change
+//! of the catalog. A task then deletes all keys whose id is not in it.
+//!
+//! # Invariants
+//!
+//! - An id is in the catalog before a key has it, and never returns after it has left. So a key is garbage if a
+//!   catalog that was read after it lacks its id.
+//! - A write that races with a drop may leave such a key behind. Nobody sees it, and the next sweep deletes it.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use gridkv_cluster::replication::Level;
+use gridkv_core::error::Error;
+use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
+
+use crate::api::handle::Handle;
+use crate::api::scan::Entries;
+use crate::runtime::data::random_secret;
+
+const CATALOG_KEY: &str = "gridkv:keyspaces";
+const KEY_PREFIX: &str = "gridkv:keyspace:";
+const ID_DIGITS: usize = 16;
+
+/// Each call reads the catalog, so it has to stay small.
+const KEYSPACE_COUNT_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 64;
+
+/// Keys that a sweep deletes together.
+const SWEEP_BATCH: usize = 256;
+
+/// What a node remembers of its keyspaces.
+#[derive(Default)]
+pub(crate) struct Keyspaces {
+    /// The catalog as this process has last written it. It stands in for one that was evicted, which only happens outside of
+    /// clusters.
+    written: Arc<Mutex<Option<String>>>,
+    /// Sweeps that were asked for and have not ended.
+    sweep_count: AtomicUsize,
+    /// Whether the sweep of an earlier process was taken up.
+    has_resumed: AtomicBool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Catalog {
+    unswept_count: u64,
+    /// A line for each keyspace.
+    lines: String,
+}
+
+impl Catalog {
+    fn parse(bytes: &[u8]) -> Result<Self, Error> {
+        let parts = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
+        let is_entry = |line: &str| line.as_bytes().get(ID_DIGITS) == Some(&b' ');
+        let parse = |(count, lines): (&str, &str)| {
+            let unswept_count = count.parse().ok().filter(|_| lines.lines().all(is_entry))?;
+            Some(Self { unswept_count, lines: lines.to_owned() })
+        };
+        parts.and_then(parse).ok_or_else(|| refusal(&format!("`{CATALOG_KEY}` was overwritten")))
+    }
+
+    /// Ids with their names.
+    fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.lines.lines().map(|line| (&line[..ID_DIGITS], &line[ID_DIGITS + 1..]))
+    }
+
+    fn prefix_of(&self, name: &str) -> Option<Vec<u8>> {
+        let (id, _) = self.entries().find(|(_, its)| *its == name)?;
+        Some([KEY_PREFIX, id, ":"].concat().into_bytes())
+    }
+
+    /// Adds a keyspace unless it is there, and returns its prefix.
+    fn add(&mut self, name: &str, id: u64) -> Result<Vec<u8>, Error> {
+        if self.prefix_of(name).is_none() && self.entries().count() < KEYSPACE_COUNT_MAX {
+            // Writing into a string does not fail.
+            let _ = writeln!(self.lines, "{id:0ID_DIGITS$x} {name}");
+        }
+        self.prefix_of(name)
+            .ok_or_else(|| refusal(&format!("there are {KEYSPACE_COUNT_MAX} already")))
+    }
+
+    fn remove(&mut self, name: &str) -> bool {
+        let was_there = self.prefix_of(name).is_some();
+        let others = self
+            .lines
+            .split_inclusive('\n')
+            .filter(|it| it[ID_DIGITS + 1..].strip_suffix('\n') != Some(name));
+        self.lines = others.collect();
+        self.unswept_count = self.unswept_count.saturating_add(was_there.into());
+        was_there
+    }
+
+    /// True for a key of a keyspace that was dropped.
+    fn is_garbage(&self, key: &[u8]) -> bool {
+        let id = key.get(KEY_PREFIX.len()..).and_then(|rest| rest.get(..ID_DIGITS));
+        id.is_some_and(|id| self.entries().all(|(its, _)| its.as_bytes() != id))
+    }
+}
+
+fn refusal(reason: &str) -> Error {
+    Error::Keyspace(reason.into())
+}
+
+impl Handle {
+    /// The keyspace of this name: 1 to 64 bytes without control characters. Its first write creates it. A store has at
+    /// most 256, in keys that begin with `gridkv:keyspace`.
+    ///
+    /// ```
+    /// # futures_lite::future::block_on(async {
+    /// # let engine = gridkv::Engine::builder().storage("memory").open()?;
+    /// # let store = engine.handle();
+    /// let sessions = store.keyspace("sessions")?;
+    /// sessions.set("ada", "open").await?;
+    /// assert_eq!(store.keyspaces().await?, ["sessions"]);
+    /// store.drop_keyspace("sessions").await?;
+    /// assert_eq!(sessions.get("ada").await?, None);
+    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// # }).unwrap();
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Keyspace`] for another name.
+    pub fn keyspace(&self, name: &str) -> Result<Keyspace, Error> {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
+            let rule =
+                format!("a name has 1 to {NAME_BYTES_MAX} bytes, without control characters");
+            return Err(refusal(&rule));
+        }
+        Ok(Keyspace { handle: self.clone(), name: name.into() })
+    }
+
+    /// The names of all keyspaces, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Handle::get`], and [`Error::Keyspace`] when a client has overwritten the catalog.
+    pub async fn keyspaces(&self) -> Result<Vec<String>, Error> {
+        Ok(self.catalog().await?.entries().map(|(_, name)| name.to_owned()).collect())
+    }
+
+    /// Removes a keyspace with all of its keys, in one step whatever their number. Returns whether it was there.
+    ///
+    /// A task on a core then frees the keys; it walks over all keys of all keyspaces, and without an
+    /// [ordered index](crate::Builder::ordered_index) over all keys. After a restart it goes on when a keyspace is used.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Handle::update`]. The drop is a write of the catalog, so a full disk refuses it: delete some keys first.
+    pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
+        let name = name.to_owned();
+        let was_there = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
+        if was_there {
+            self.start_sweep().await;
+        }
+        Ok(was_there)
+    }
+
+    async fn stored_catalog(&self) -> Result<Option<Catalog>, Error> {
+        let stored = self.get_ref(CATALOG_KEY).await?.as_deref().map(Catalog::parse).transpose()?;
+        let has_resumed = &self.node().keyspaces.has_resumed;
+        if !has_resumed.load(Ordering::Relaxed)
+            && !has_resumed.swap(true, Ordering::Relaxed)
+            && stored.as_ref().is_some_and(|it| it.unswept_count > 0)
+        {
+            self.start_sweep().await;
+        }
+        Ok(stored)
+    }
+
+    async fn catalog(&self) -> Result<Catalog, Error> {
+        let stored = self.stored_catalog().await?;
+        stored.map_or_else(|| last_written(&self.node().keyspaces.written), Ok)
+    }
+
+    /// Changes the catalog in one step, and durably: writes of other shards depend on it.
+    async fn change_catalog<T: Send + 'static>(
+        &self,
+        mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (written, is_alone) =
+            (Arc::clone(&self.node().keyspaces.written), !self.is_replicated());
+        let mut attempt = move |stored: Option<&[u8]>| {
+            let mut catalog = stored.map_or_else(|| last_written(&written), Catalog::parse)?;
+            let result = change(&mut catalog)?;
+            let text = format!("{}\n{}", catalog.unswept_count, catalog.lines);
+            if is_alone {
+                *written.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
+            }
+            Ok((Update::Set(text.into_bytes(), Expiry::Never), Ok(result)))
+        };
+        let update = move |current: Current<'_>| {
+            attempt(current.value).unwrap_or_else(|error: Error| (Update::Keep, Err(error)))
+        };
+        let result = self.update_with(CATALOG_KEY, update).await??;
+        self.sync().await.map(|()| result)
+    }
+
+    /// Starts a sweep, or lets the one that runs begin again.
+    async fn start_sweep(&self) {
+        // Unlike that of a task, this handle fails when the engine stops.
+        let handle = Self::new(self.node()).at_level(Level::Linearizable);
+        let sweeps = move |_| async move {
+            let count = &handle.node().keyspaces.sweep_count;
+            let mut asked = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
+            while asked > 0 {
+                match handle.sweep().await {
+                    Ok(()) | Err(Error::Closed) => {}
+                    Err(error) => {
+                        tracing::warn!(%error, "keys of dropped keyspaces stay until the next drop or start");
+                    }
+                }
+                asked = count.fetch_sub(asked, Ordering::AcqRel) - asked;
+            }
+        };
+        // It fails only when the engine stops, and the catalog says that a sweep is due.
+        let _ = self.spawn_on(CATALOG_KEY, sweeps).await;
+    }
+
+    /// Its type is named, since a sweep reads the catalog, which may start one.
+    fn sweep(&self) -> std::pin::Pin<Box<dyn Future<Output = Result<(), Error>> + '_>> {
+        Box::pin(async {
+            let (due_count, mut keys) =
+                (self.catalog().await?.unswept_count, self.keys().prefix(KEY_PREFIX));
+            loop {
+                let mut seen = Vec::new();
+                while seen.len() < SWEEP_BATCH
+                    && let Some(key) = keys.next().await?
+                {
+                    seen.push(key);
+                }
+                if seen.is_empty() {
+                    break;
+                }
+                let catalog = self.catalog().await?;
+                seen.retain(|key| catalog.is_garbage(key));
+                if seen.is_empty() {
+                    continue;
+                }
+                // The drop must not be undone by a crash once keys are gone.
+                self.sync().await?;
+                let batch = seen.into_iter().fold(self.batch(), |batch, key| batch.delete(key));
+                batch.run().await.into_iter().try_for_each(|result| result.map(drop))?;
+            }
+            // A crash must not bring keys back that the catalog has forgotten.
+            self.sync().await?;
+            let note = move |catalog: &mut Catalog| {
+                catalog.unswept_count = catalog.unswept_count.saturating_sub(due_count);
+                Ok(())
+            };
+            self.change_catalog(note).await
+        })
+    }
+}
+
+fn last_written(written: &Mutex<Option<String>>) -> Result<Catalog, Error> {
+    let written = written.lock().unwrap_or_else(PoisonError::into_inner);
+    written.as_ref().map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
+}
+
+/// A named set of keys: see [`Handle::keyspace`]. After a drop it is empty, and can be used again.
+///
+/// Each call first reads the catalog of keyspaces: in the calling thread on one node, from the replicas in a cluster. Calls
+/// fail as those of a [`Handle`], and with [`Error::Keyspace`].
+#[derive(Clone, Debug)]
+pub struct Keyspace {
+    handle: Handle,
+    name: Arc<str>,
+}
+
+impl Keyspace {
+    /// The name that [`Handle::keyspace`] was given.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The bytes with which its keys begin in the store, until it is dropped: for [`Handle::typed`], batches and
+    /// transactions. It creates the keyspace.
+    pub async fn prefix(&self) -> Result<Vec<u8>, Error> {
+        // A write under an id that was dropped before it began would be lost.
+        let stored = self.handle.with_consistency(Level::Linearizable).stored_catalog().await?;
+        if let Some(prefix) = stored.and_then(|catalog| catalog.prefix_of(&self.name)) {
+            return Ok(prefix);
+        }
+        let (name, id) = (Arc::clone(&self.name), u128::from_le_bytes(random_secret()) as u64);
+        // The kernel may have no randomness yet.
+        let id = id ^ fastrand::u64(..);
+        self.handle.change_catalog(move |catalog| catalog.add(&name, id)).await
+    }
+
+    async fn key_to_write(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
+        Ok([&self.prefix().await?[..], key].concat())
+    }
+
+    /// `None` while the keyspace does not exist.
+    async fn key_to_read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let prefix = self.handle.catalog().await?.prefix_of(&self.name);
+        Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
+    }
+
+    /// The value of a key; `None` also while the keyspace does not exist. A read does not create it.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        let Some(key) = self.key_to_read(key.as_ref()).await? else { return Ok(None) };
+        self.handle.get(key).await
+    }
+
+    /// Sets a key to a value that does not expire. A write beside a drop may be dropped with the keyspace.
+    pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
+        self.handle.set(self.key_to_write(key.as_ref()).await?, value).await
+    }
+
+    /// Sets a key under a condition: see [`Handle::set_with`]. It creates the keyspace even if the condition fails. With a
+    /// durability of its own it first waits for [`Handle::sync`].
+    pub async fn set_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        let key = self.key_to_write(key.as_ref()).await?;
+        if options.durability.is_some() {
+            // Another call may have just created the keyspace, less durably than this write is to be.
+            self.handle.sync().await?;
+        }
+        self.handle.set_with(key, value, options).await
+    }
+
+    /// Deletes a key, and returns whether it had a value. It does not create the keyspace.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        let catalog = self.handle.with_consistency(Level::Linearizable).catalog().await?;
+        let Some(prefix) = catalog.prefix_of(&self.name) else { return Ok(false) };
+        self.handle.delete([&prefix[..], key.as_ref()].concat()).await
+    }
+
+    /// Adds `delta` to the integer under a key, and returns the sum. After a drop it counts from 0 again.
+    pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
+        self.handle.increment(self.key_to_write(key.as_ref()).await?, delta).await
+    }
+
+    /// Changes a value in one step: see [`Handle::update_with`]. It creates the keyspace even if nothing is written.
+    pub async fn update_with<T: Send + 'static>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+    ) -> Result<T, Error> {
+        self.handle.update_with(self.key_to_write(key.as_ref()).await?, change).await
+    }
+
+    /// A walk over its keys that begin with `prefix`, with their values: see [`Keys::entries`](crate::Keys::entries).
+    pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
+        let prefix = self.key_to_read(prefix.as_ref()).await?;
+        Ok(KeyspaceEntries(prefix.map(|prefix| self.handle.keys().prefix(prefix).entries())))
+    }
+}
+
+/// A walk over a [`Keyspace`].
+#[derive(Debug)]
+pub struct KeyspaceEntries(Option<Entries>);
+
+impl KeyspaceEntries {
+    /// The next key, without the keyspace's prefix, and its value. A walk that began before a drop may still show old keys.
+    pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
+        let Some(entries) = &mut self.0 else { return Ok(None) };
+        let prefix_len = KEY_PREFIX.len() + ID_DIGITS + 1;
+        Ok(entries.next().await?.map(|(mut key, value)| (key.split_off(prefix_len), value)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn catalog_is_bounded() {
+        let mut catalog = Catalog::default();
+        (0..256).for_each(|id| drop(catalog.add(&id.to_string(), id).unwrap()));
+        assert_eq!(catalog.add("7", 999).unwrap(), b"gridkv:keyspace:0000000000000007:");
+        assert_eq!(catalog.add("new", 999), Err(refusal("there are 256 already")));
+        assert!(catalog.remove("7") && catalog.add("new", 999).is_ok());
+        assert!(catalog.is_garbage(b"gridkv:keyspace:0000000000000007:key"));
+        assert!(!catalog.is_garbage(b"gridkv:keyspace:0000000000000008:key"));
+    }
+
+    #[test]
+    fn overwritten_catalog_is_refused() {
+        for bytes in [&b""[..], b"1", b"x\n", b"0\nshort\n", b"0\n\xff"] {
+            assert!(Catalog::parse(bytes).is_err(), "{bytes:?}");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The embedded API: [`Handle`](handle::Handle) and the types that its methods return.
+
+pub(crate) mod batch;
+pub(crate) mod blocking;
+pub(crate) mod changes;
+pub(crate) mod closure;
+pub(crate) mod handle;
+pub(crate) mod health;
+pub(crate) mod keyspaces;
+pub(crate) mod loads;
+pub(crate) mod local;
+pub(crate) mod local_core;
+pub(crate) mod pubsub;
+pub(crate) mod scan;
+pub(crate) mod settings;
+pub(crate) mod typed;
+pub(crate) mod value;

@@ -1,0 +1,273 @@
+//! Messages in the embedded API. They share their channels with Redis clients, on all nodes.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use event_listener::EventListener;
+use futures_lite::Stream;
+use gridkv_core::account::ENTRY_BYTES;
+use gridkv_core::error::Error;
+use gridkv_core::glob;
+use gridkv_core::pubsub::directory::{Listener, Subscriber};
+use gridkv_core::pubsub::router::Publisher;
+use gridkv_core::pubsub::{Topic, TopicKind};
+use gridkv_core::shard::KEY_BYTES_MAX;
+
+use crate::api::blocking::block_within;
+use crate::api::handle::Handle;
+use crate::runtime::Runtime;
+use crate::runtime::mailbox::{self, Port};
+
+/// Steps for comparing a channel with the pattern of a subscription; after them it does not match.
+const MATCH_STEPS_MAX: u64 = 1_000_000;
+
+/// A published message. Its channel is the one it was sent on, not the pattern that has matched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Message {
+    /// Its channel.
+    pub channel: Vec<u8>,
+    /// Its bytes.
+    pub payload: Vec<u8>,
+}
+
+impl Message {
+    const fn bytes(&self) -> usize {
+        self.channel.len() + self.payload.len() + ENTRY_BYTES
+    }
+}
+
+#[derive(Debug)]
+struct Inbox {
+    topic: Topic,
+    bytes_max: usize,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    messages: VecDeque<Message>,
+    bytes: usize,
+    is_cut_off: bool,
+    waker: Option<Waker>,
+}
+
+impl Inbox {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Listener for Inbox {
+    fn on_message(&self, channel: &[u8], payload: &[u8]) {
+        let (Topic { kind, name }, mut steps) = (&self.topic, MATCH_STEPS_MAX);
+        if *kind == TopicKind::Pattern
+            && glob::matches_within(name, channel, &mut steps) != Some(true)
+        {
+            return;
+        }
+        let message = Message { channel: channel.to_vec(), payload: payload.to_vec() };
+        let mut queue = self.queue();
+        queue.is_cut_off |= queue.bytes > self.bytes_max;
+        if !queue.is_cut_off {
+            queue.bytes += message.bytes();
+            queue.messages.push_back(message);
+        }
+        let waker = queue.waker.take();
+        drop(queue);
+        waker.into_iter().for_each(Waker::wake);
+    }
+}
+
+const fn check_name(name: &[u8]) -> Result<(), Error> {
+    if name.len() > KEY_BYTES_MAX {
+        Err(Error::KeyTooLarge { bytes: name.len(), max_bytes: KEY_BYTES_MAX })
+    } else {
+        Ok(())
+    }
+}
+
+impl Handle {
+    /// Sends a message to the subscribers of a channel, in this process, over sockets and on other nodes. Returns the
+    /// number of those on this node. Waits while a core has many messages left to send.
+    ///
+    /// A message arrives at most once: it is not stored, and one for a node that cannot be reached is dropped. Messages
+    /// of one caller on one channel keep their order.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
+    /// # let store = engine.handle();
+    /// # futures_lite::future::block_on(async {
+    /// let mut news = store.subscribe("news").await?;
+    /// assert_eq!(store.publish("news", "hello").await?, 1);
+    /// assert_eq!(news.next().await.map(|message| message.payload), Some(b"hello".to_vec()));
+    /// # Ok::<(), gridkv::Error>(())
+    /// # })?;
+    /// # engine.shutdown()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::KeyTooLarge`] and [`Error::ValueTooLarge`] where channel and message are longer than a key and a value
+    /// may be; [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`].
+    pub async fn publish(
+        &self,
+        channel: impl AsRef<[u8]>,
+        payload: impl Into<Vec<u8>>,
+    ) -> Result<usize, Error> {
+        let (channel, payload) = (channel.as_ref().to_vec(), payload.into());
+        check_name(&channel)?;
+        if payload.len() > self.node().config.max_value {
+            return Err(Error::ValueTooLarge {
+                bytes: payload.len(),
+                max_bytes: self.node().config.max_value,
+            });
+        }
+        let core = self.node().layout.core_of(self.token_of(&channel));
+        let (sender, answer) = oneshot::async_channel();
+        let publish = move |runtime: &mut Runtime| {
+            let routing = &mut runtime.state.routing;
+            let count = routing.router.publish(
+                &mut Publisher::default(),
+                TopicKind::Channel,
+                &channel,
+                &payload,
+            );
+            // The receiver may have been dropped.
+            let answer = move |_: &mut Runtime| _ = sender.send(count);
+            if routing.router.is_congested() {
+                routing.held.push(Box::new(answer));
+            } else {
+                answer(runtime);
+            }
+        };
+        self.post(core, mailbox::Message::Call(Box::new(publish))).await?;
+        self.wait_for(answer).await.map_err(|_| Error::Interrupted)
+    }
+
+    /// The messages that are published on a channel after this call: see [`Handle::publish`]. In a cluster it returns
+    /// when the other nodes that can be reached know of it.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::publish`].
+    pub async fn subscribe(&self, channel: impl AsRef<[u8]>) -> Result<Subscription, Error> {
+        self.listen(Topic { kind: TopicKind::Channel, name: channel.as_ref().to_vec() }).await
+    }
+
+    /// Like [`Handle::subscribe`], for all channels that match a glob pattern such as `news.*`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::publish`].
+    pub async fn subscribe_matching(
+        &self,
+        pattern: impl AsRef<[u8]>,
+    ) -> Result<Subscription, Error> {
+        self.listen(Topic { kind: TopicKind::Pattern, name: pattern.as_ref().to_vec() }).await
+    }
+
+    async fn listen(&self, topic: Topic) -> Result<Subscription, Error> {
+        check_name(&topic.name)?;
+        let inbox = Arc::new(Inbox {
+            topic,
+            bytes_max: self.node().config.output_limit,
+            queue: Mutex::default(),
+        });
+        self.node().pubsub.directory.add(&inbox.topic, Subscriber::Listener(inbox.clone()));
+        let subscription = Subscription { handle: self.clone(), inbox, stops: None };
+        let (sender, answer) = oneshot::async_channel();
+        // The receiver may have been dropped.
+        let wait = move |runtime: &mut Runtime| {
+            runtime.state.when_confirmed(Box::new(move |_| _ = sender.send(())));
+        };
+        self.post(0, mailbox::Message::Call(Box::new(wait))).await?;
+        answer.await.map(|()| subscription).map_err(|_| Error::Interrupted)
+    }
+}
+
+/// The messages of a channel or a pattern, until it is dropped: see [`Handle::subscribe`]. Also a [`Stream`].
+///
+/// It ends when the engine has ended, or when it [is cut off](Subscription::is_cut_off).
+pub struct Subscription {
+    handle: Handle,
+    inbox: Arc<Inbox>,
+    stops: Option<EventListener>,
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("topic", &self.inbox.topic).finish_non_exhaustive()
+    }
+}
+
+impl Subscription {
+    /// Waits for the next message; `None` at the end. If the future is dropped early, no message is lost.
+    pub async fn next(&mut self) -> Option<Message> {
+        std::future::poll_fn(|context| self.poll_message(context)).await
+    }
+
+    /// The next message, if there is one already.
+    pub fn try_next(&mut self) -> Option<Message> {
+        let mut queue = self.inbox.queue();
+        queue.messages.pop_front().inspect(|message| queue.bytes -= message.bytes())
+    }
+
+    /// Blocks this thread until the next message; `None` after `limit`, or at the end. Not for use on a core.
+    pub fn next_within(&mut self, limit: Duration) -> Option<Message> {
+        block_within(limit, self.next()).flatten()
+    }
+
+    /// True when more than `output_limit` bytes were left unread. The messages before that can still be taken; later
+    /// ones need a new subscription.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.inbox.queue().is_cut_off
+    }
+
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Message>> {
+        loop {
+            // Read before the messages, so that none before the end is missed.
+            let is_over =
+                self.handle.node().ports.iter().all(Port::is_stopped) || self.is_cut_off();
+            self.inbox.queue().waker = Some(context.waker().clone());
+            let message = self.try_next();
+            if message.is_some() || is_over {
+                return Poll::Ready(message);
+            }
+            match &mut self.stops {
+                // An end before it listened is looked for once more.
+                None => self.stops = Some(self.handle.node().core_stops.listen()),
+                Some(stops) => {
+                    ready!(Pin::new(stops).poll(context));
+                    self.stops = None;
+                }
+            }
+        }
+    }
+}
+
+impl Stream for Subscription {
+    type Item = Message;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Message>> {
+        self.poll_message(context)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.handle
+            .node()
+            .pubsub
+            .directory
+            .remove(&self.inbox.topic, &Subscriber::Listener(self.inbox.clone()));
+    }
+}

@@ -1,0 +1,136 @@
+//! Walks and counts over keys that have copies on several nodes: see [`ReplicatedStep`].
+
+use gridkv_cluster::Token;
+use gridkv_cluster::replication::Why;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_core::error::Error;
+use gridkv_core::walk::WalkStep;
+use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
+use gridkv_storage::KeyRange;
+
+use crate::api::handle::Handle;
+use crate::peers::redis_view::Leaders;
+
+/// Walks one step from `from` on; with `leaders`, only over slots that this node leads.
+pub(crate) async fn step(
+    handle: &Handle,
+    from: Token,
+    budget: usize,
+    leaders: Option<&Leaders>,
+) -> Result<WalkStep<Token>, Error> {
+    let quorums = handle.node().config.cluster.quorums();
+    let is_led = |token| leaders.is_none_or(|leaders| leaders.is_own(token));
+    let step =
+        ask(handle, |state| ReplicatedStep::by_token(state, quorums, from, budget, is_led)).await?;
+    let (candidates, next) = step.finish(is_led)?;
+    Ok((existing(handle, candidates).await?, next.map(|(token, _)| token)))
+}
+
+/// A step in the order of keys; `None` when a node does not keep it.
+pub(super) async fn step_range(
+    handle: &Handle,
+    range: &KeyRange,
+    budget: usize,
+) -> Result<Option<WalkStep<Vec<u8>>>, Error> {
+    let quorums = handle.node().config.cluster.quorums();
+    let step =
+        ask(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget)).await?;
+    if step.is_unordered() {
+        return Ok(None);
+    }
+    let (candidates, next) = step.finish(|_| true)?;
+    Ok(Some((existing(handle, candidates).await?, next.map(|(_, key)| key))))
+}
+
+/// Makes the calls of a step, and begins it anew if slots have moved meanwhile.
+async fn ask(
+    handle: &Handle,
+    begin: impl Fn(ClusterState) -> ReplicatedStep,
+) -> Result<ReplicatedStep, Error> {
+    const ATTEMPT_COUNT: usize = 16;
+    for _ in 0..ATTEMPT_COUNT {
+        let mut step = begin(handle.cluster_state().await?);
+        while let Some((node, call)) = step.poll_call() {
+            match handle.call(node, call).await {
+                Ok(answer) => step.on_answer(node, answer),
+                Err(Error::Interrupted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if !step.is_outdated(&handle.cluster_state().await?) {
+            return Ok(step);
+        }
+    }
+    Err(Error::NotApplied { why: Why::Refused(Reason::Epoch) })
+}
+
+async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec<u8>>, Error> {
+    let mut keys = Vec::new();
+    for Candidate { key, is_doubtful } in candidates {
+        if !is_doubtful || handle.exists(&key).await? {
+            keys.push(key);
+        }
+    }
+    Ok(keys)
+}
+
+/// The number of keys: the sum over the members that answer, divided by the number of copies of all
+/// keys that they hold. Exact if all members have the same share, and agree.
+#[expect(clippy::cast_precision_loss, reason = "an estimate where shares differ")]
+#[expect(clippy::cast_possible_truncation, reason = "a count")]
+#[expect(clippy::cast_sign_loss, reason = "a count")]
+pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
+    let cluster_state = handle.cluster_state().await?;
+    let (mut copies, mut shares) = (0, 0.0);
+    for node in &cluster_state.alive {
+        if let Ok(CallAnswer::Count(count)) = handle.call(*node, Call::Count).await {
+            copies += count;
+            shares += cluster_state.placement.share(*node);
+        }
+    }
+    if shares == 0.0 {
+        return Err(Error::NotApplied { why: Why::TooFew { reachable: 0, needed: 1 } });
+    }
+    Ok((copies as f64 / shares).round() as u64)
+}
+
+/// Whether all members answer that they hold no keys, so that no earlier acknowledged write is left.
+pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
+    let cluster_state = handle.cluster_state().await?;
+    // Members are asked one after the other, so a key that moves could be missed.
+    let topology = &cluster_state.topology;
+    if cluster_state.alive.len() < topology.members.len() || topology.moving_count() > 0 {
+        return Ok(false);
+    }
+    for node in &cluster_state.alive {
+        if handle.call(*node, Call::Count).await != Ok(CallAnswer::Count(0)) {
+            return Ok(false);
+        }
+    }
+    // Not the epoch, which also rises while tombstones are collected.
+    Ok(handle.cluster_state().await?.topology.slots == topology.slots)
+}
+
+/// A key at or behind a token drawn at random.
+pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
+    const STEP_SLOTS: usize = 512;
+    let start = Token(fastrand::u64(..));
+    let mut next = Some(start);
+    let mut has_wrapped = false;
+    while let Some(from) = next {
+        let (keys, after) = step(handle, from, STEP_SLOTS, None).await?;
+        if !keys.is_empty() {
+            return Ok(Some(keys[fastrand::usize(..keys.len())].clone()));
+        }
+        next = after;
+        if next.is_none() && !has_wrapped {
+            (next, has_wrapped) = (Some(Token::MIN), true);
+        }
+        if has_wrapped && next.is_some_and(|next| next > start) {
+            break;
+        }
+    }
+    Ok(None)
+}

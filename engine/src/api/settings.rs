@@ -1,0 +1,223 @@
+//! Options that change while the node runs, by `CONFIG SET` or by reading the configuration again.
+
+use std::sync::PoisonError;
+
+use futures_lite::future::block_on;
+use gridkv_core::error::Error;
+
+use crate::api::handle::Handle;
+use crate::config::{Config, OPTIONS};
+use crate::runtime::Runtime;
+use crate::{Durability, Engine, Eviction};
+
+const CHANGEABLE: [&str; 16] = [
+    "client_timeout",
+    "cluster_secret",
+    "durability",
+    "eviction",
+    "large_reply",
+    "large_request",
+    "latency_threshold",
+    "log",
+    "max_clients",
+    "max_memory",
+    "password",
+    "protected_mode",
+    "slowlog_len",
+    "slowlog_threshold",
+    "trace_sample",
+    "trusted_keys",
+];
+
+/// Options with the texts of their new values.
+pub(crate) type NewValues = Vec<(&'static str, String)>;
+
+/// The reason why no option was changed.
+#[derive(Debug)]
+pub(crate) enum Unchanged {
+    /// The option at this place cannot have that value.
+    Refused(usize, String),
+    Failed(Error),
+}
+
+impl From<Error> for Unchanged {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl Handle {
+    /// Changes options on all cores: all or none.
+    pub(crate) async fn change(&self, changes: NewValues) -> Result<(), Unchanged> {
+        let mut trial = self.on_core(0, |runtime| runtime.state.settings.clone()).await?;
+        for (at, (name, value)) in changes.iter().enumerate() {
+            let refused = |why| Unchanged::Refused(at, why);
+            trial.parse(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
+            refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
+        }
+        let place = |wanted: &str| changes.iter().position(|(name, _)| *name == wanted);
+        #[cfg(feature = "node")]
+        if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
+            let trusting = crate::peers::trust::trusting(self.node(), &trial.cluster).await;
+            let local = trusting.map_err(|why| Unchanged::Refused(at, why))?;
+            self.on_all_cores(move |core| core.trust(&local)).await?;
+        }
+        #[cfg(feature = "node")]
+        if let Some(at) = place("password") {
+            if self.node().cluster.as_ref().is_some_and(|it| it.shares_password(&trial.cluster)) {
+                tracing::warn!(
+                    "the nodes of this cluster know each other by the old password until all have started anew: set \
+                     cluster-secret to the new and the old one at all nodes before you restart any"
+                );
+            }
+            self.node().users.set_password(&changes[at].1);
+        }
+        if place("log").is_some() {
+            let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
+            log.clone_from(&trial.log);
+        }
+        let apply = move |runtime: &mut Runtime| apply(runtime, &changes);
+        self.on_all_cores(apply).await?;
+        Ok(())
+    }
+}
+
+/// The result of reading a configuration again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReloadReport {
+    /// Options that have their new values already.
+    pub changed: Vec<&'static str>,
+    /// Options that take their new values at the next start.
+    pub needs_restart: Vec<&'static str>,
+}
+
+impl Engine {
+    /// Applies the options of `config` that differ and can be changed while the engine runs, and reads the users' file
+    /// again, and that of the cluster's secret. TLS certificates are read again on their own.
+    ///
+    /// # Errors
+    ///
+    /// One line that names the option with an invalid value and the reason, in which case no option was changed; or the
+    /// problem with the users' file, in which case the users stay as they were.
+    pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
+        let handle = self.handle();
+        let present = block_on(handle.on_core(0, |runtime| runtime.state.settings.clone()));
+        let present = present.map_err(|error| error.to_string())?;
+        // As at the start: a cache evicts though its file does not say so.
+        let mut config = config.clone();
+        config.set_retention(present.retention).map_err(|error| error.to_string())?;
+        let mut reloaded = ReloadReport::default();
+        let mut changes = NewValues::new();
+        for option in OPTIONS {
+            let (old, new) = (present.text(option.name), config.text(option.name));
+            if old == new {
+                continue;
+            }
+            if CHANGEABLE.contains(&option.name) {
+                reloaded.changed.push(option.name);
+                changes.push((option.name, new.unwrap_or_default()));
+            } else {
+                reloaded.needs_restart.push(option.name);
+            }
+        }
+        block_on(handle.change(changes)).map_err(|unchanged| match unchanged {
+            Unchanged::Refused(at, why) => format!("{}: {why}", reloaded.changed[at]),
+            Unchanged::Failed(error) => error.to_string(),
+        })?;
+        // Its path is the same, and the secrets in it may be others.
+        let secret = &config.cluster.secret;
+        if secret.starts_with("file:") && *secret == present.cluster.secret {
+            let same = vec![("cluster_secret", secret.clone())];
+            block_on(handle.change(same)).map_err(|unchanged| match unchanged {
+                Unchanged::Refused(_, why) => format!("cluster_secret: {why}"),
+                Unchanged::Failed(error) => error.to_string(),
+            })?;
+        }
+        #[cfg(feature = "node")]
+        if config.acl_file.is_some() && config.acl_file == present.acl_file {
+            handle.node().users.load()?;
+        }
+        Ok(reloaded)
+    }
+
+    /// The filter that decides which messages are logged ([`Config::log`]). Clients can change it with
+    /// `CONFIG SET loglevel`.
+    #[must_use]
+    pub fn log_filter(&self) -> String {
+        self.handle().node().log.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// The reason why a running node cannot take these settings.
+fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
+    if wanted.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
+        return Some("replicas would bring evicted keys back: it needs a node alone".to_owned());
+    }
+    // Stores write to disk as often as the first settings said, or more often when asked to.
+    let is_possible = match (started_with.durability, wanted.durability) {
+        (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
+        (Durability::Interval(often), Durability::Interval(seldom)) => often <= seldom,
+        (Durability::None, Durability::Interval(_)) => false,
+    };
+    let started_with = started_with.text("durability").unwrap_or_default();
+    (!is_possible).then(|| {
+        format!(
+            "the node was started with durability = {started_with}: start it with what is wanted"
+        )
+    })
+}
+
+fn apply(runtime: &mut Runtime, changes: &NewValues) {
+    let settings = &mut runtime.state.settings;
+    for (name, value) in changes {
+        settings.set(name, value).expect("the value was tried before");
+    }
+    let (limit, eviction, durability) =
+        (settings.max_memory, settings.eviction, settings.durability);
+    #[cfg(feature = "node")]
+    if durability != Durability::Commit
+        && let Some(cluster) = &runtime.state.node.cluster
+        && runtime.state.core.shards.have_logs()
+        && let Err(error) = cluster.note_unsettled()
+    {
+        tracing::error!(%error, "a kill of this node would not be found");
+    }
+    if let Some(replication) = &mut runtime.state.core.replication {
+        replication.set_trace_sample(runtime.state.settings.cluster.trace_sample);
+    }
+    runtime.state.turns.set_spike_min(runtime.state.settings.latency_threshold);
+    for shard in runtime.state.core.shards.iter_mut() {
+        shard.set_durability(durability);
+    }
+    if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
+        for shard in runtime.state.core.shards.iter_mut() {
+            shard.set_memory_limit(limit, eviction);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A configuration that is read again changes what can be changed.
+    #[test]
+    fn reload_applies_the_changeable_options() {
+        let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
+        let mut config =
+            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.clone())).unwrap();
+        assert_eq!(engine.reload(&config), Ok(ReloadReport::default()));
+        config.set("max_memory", "64MiB").unwrap();
+        config.set("log", "debug").unwrap();
+        config.set("idle", "park").unwrap();
+        let reloaded = engine.reload(&config).unwrap();
+        assert_eq!(reloaded.changed, ["max_memory", "log"]);
+        assert_eq!(reloaded.needs_restart, ["idle"]);
+        assert_eq!(engine.log_filter(), "debug");
+        let present =
+            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.max_memory));
+        assert_eq!(present, Ok(Some(64 << 20)));
+        engine.shutdown().unwrap();
+    }
+}

@@ -1,0 +1,182 @@
+//! Keys and values of the service's own types.
+
+use std::marker::PhantomData;
+
+use gridkv_core::error::Error;
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Update};
+
+use crate::api::handle::Handle;
+use crate::api::scan::Entries;
+use crate::api::value::ValueGuard;
+
+/// The reason why something could not be encoded or decoded.
+pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A type that is stored as bytes. The example `typed` has one with serde and one with rkyv.
+pub trait Codec: Sized {
+    /// Appends the bytes. Equal keys must have equal bytes.
+    ///
+    /// # Errors
+    ///
+    /// When it has no encoding; nothing is written then.
+    fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError>;
+
+    /// Reads what [`Codec::encode`] has appended. The bytes are aligned to 8.
+    ///
+    /// # Errors
+    ///
+    /// When they are not of this type.
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError>;
+}
+
+impl Codec for Vec<u8> {
+    fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        out.extend(self);
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Ok(bytes.to_vec())
+    }
+}
+
+impl Codec for String {
+    fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        out.extend(self.as_bytes());
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Ok(std::str::from_utf8(bytes)?.to_owned())
+    }
+}
+
+macro_rules! integers {
+    ($($integer:ty)*) => {$(
+        /// Big-endian, counted from the smallest number, so that the bytes are in the order of the numbers.
+        impl Codec for $integer {
+            fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
+                out.extend((self ^ Self::MIN).to_be_bytes());
+                Ok(())
+            }
+
+            fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+                Ok(Self::from_be_bytes(bytes.try_into()?) ^ Self::MIN)
+            }
+        }
+    )*};
+}
+
+integers!(u16 u32 u64 u128 i16 i32 i64 i128);
+
+/// The keys with one prefix, as a map from `K` to `V`: see [`Handle::typed`].
+///
+/// Its calls fail as those of a [`Handle`], and with [`Error::Codec`].
+#[derive(Debug)]
+pub struct Typed<K, V> {
+    handle: Handle,
+    prefix: Vec<u8>,
+    types: PhantomData<fn(K, V)>,
+}
+
+impl<K, V> Clone for Typed<K, V> {
+    fn clone(&self) -> Self {
+        self.handle.typed(&self.prefix[..])
+    }
+}
+
+impl Handle {
+    /// The keys that begin with `prefix`, with their types. No map's prefix should begin with that of another.
+    #[must_use]
+    pub fn typed<K, V>(&self, prefix: impl Into<Vec<u8>>) -> Typed<K, V> {
+        Typed { handle: self.clone(), prefix: prefix.into(), types: PhantomData }
+    }
+}
+
+impl<K: Codec, V: Codec> Typed<K, V> {
+    /// The bytes of a key, for the other calls of a [`Handle`].
+    pub fn key(&self, key: &K) -> Result<Vec<u8>, Error> {
+        encode(&self.prefix, key)
+    }
+
+    /// As [`Handle::get`].
+    pub async fn get(&self, key: &K) -> Result<Option<V>, Error> {
+        self.handle.get_ref(self.key(key)?).await?.as_deref().map(decode).transpose()
+    }
+
+    /// As [`Handle::set`].
+    pub async fn set(&self, key: &K, value: &V) -> Result<(), Error> {
+        self.handle.set(self.key(key)?, encode(&[], value)?).await
+    }
+
+    /// As [`Handle::set_with`].
+    pub async fn set_with(
+        &self,
+        key: &K,
+        value: &V,
+        options: SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        self.handle.set_with(self.key(key)?, encode(&[], value)?, options).await
+    }
+
+    /// As [`Handle::delete`].
+    pub async fn delete(&self, key: &K) -> Result<bool, Error> {
+        self.handle.delete(self.key(key)?).await
+    }
+
+    /// As [`Handle::update`]; the value that `change` leaves gets this expiry. One that cannot be decoded stays as it is.
+    pub async fn update<T: Send + 'static>(
+        &self,
+        key: &K,
+        expiry: Expiry,
+        mut change: impl FnMut(&mut Option<V>) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let mut attempt = move |bytes: Option<&[u8]>| {
+            let mut value = bytes.map(decode).transpose()?;
+            let result = change(&mut value);
+            let bytes = value.map(|value| encode(&[], &value)).transpose()?;
+            Ok((bytes.map_or(Update::Delete, |bytes| Update::Set(bytes, expiry)), Ok(result)))
+        };
+        let keep = |error| (Update::Keep, Err(error));
+        self.handle
+            .update_with(self.key(key)?, move |it| attempt(it.value).unwrap_or_else(keep))
+            .await?
+    }
+
+    /// A walk over all keys and values: see [`Keys::entries`](crate::Keys::entries).
+    #[must_use]
+    pub fn entries(&self) -> TypedEntries<K, V> {
+        TypedEntries {
+            entries: self.handle.keys().prefix(&self.prefix[..]).entries(),
+            prefix_len: self.prefix.len(),
+            types: PhantomData,
+        }
+    }
+}
+
+/// A walk over a [`Typed`].
+#[derive(Debug)]
+pub struct TypedEntries<K, V> {
+    entries: Entries,
+    prefix_len: usize,
+    types: PhantomData<fn(K, V)>,
+}
+
+impl<K: Codec, V: Codec> TypedEntries<K, V> {
+    /// As [`Entries::next`]. After [`Error::Codec`] the walk goes on with the next key.
+    pub async fn next(&mut self) -> Result<Option<(K, V)>, Error> {
+        let Some((key, value)) = self.entries.next().await? else { return Ok(None) };
+        let key = decode(&ValueGuard::from(&key[self.prefix_len..]))?;
+        Ok(Some((key, decode(&ValueGuard::from(&value[..]))?)))
+    }
+}
+
+fn encode(prefix: &[u8], item: &impl Codec) -> Result<Vec<u8>, Error> {
+    let mut bytes = prefix.to_vec();
+    item.encode(&mut bytes).map_err(|error| Error::Codec(error.to_string().into()))?;
+    Ok(bytes)
+}
+
+fn decode<T: Codec>(bytes: &[u8]) -> Result<T, Error> {
+    T::decode(bytes).map_err(|error| Error::Codec(error.to_string().into()))
+}

@@ -1,0 +1,4 @@
+//! Snapshots of a running node, and their upload to remote storage.
+
+pub mod remote;
+pub(crate) mod snapshot;

@@ -1,0 +1,310 @@
+//! Calls between nodes other than replication: walk over keys, count them, check whether a node has
+//! cleared its stores. They travel between the control cores of the nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::model::{NodeId, Timestamp, Version};
+use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
+use gridkv_cluster::topology::Change;
+use gridkv_cluster::topology::agreement::{Failure, Via};
+use gridkv_cluster::wire::body;
+use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::frame::Kind;
+use gridkv_cluster::wire::preamble::CONTROL;
+use gridkv_cluster::{Instant, Token};
+use gridkv_core::error::Error;
+use gridkv_core::machine::Core;
+use gridkv_core::reply_to::LinkId;
+use gridkv_core::shard::Shard;
+use gridkv_storage::KeyRange;
+
+use super::backup;
+use super::control::{CONTROL_CORE, Control, ControlContext};
+use super::link::Target;
+use crate::api::handle::Handle;
+use crate::api::scan::{ordered, step_own};
+use crate::runtime::Runtime;
+use crate::runtime::executor::Urgency;
+use crate::runtime::mailbox::Message;
+use crate::runtime::node::Node;
+
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Largest number of unanswered calls, each way.
+const CALL_COUNT_MAX: usize = 1_024;
+/// Largest size of the keys in one answer, in bytes.
+const ANSWER_BYTES_MAX: usize = 4 << 20;
+
+type Caller = oneshot::Sender<Result<CallAnswer, Error>>;
+
+/// A call to another node that is not answered yet.
+struct Waiting {
+    until: Instant,
+    caller: Caller,
+    /// The link on which the answer has to come.
+    link: LinkId,
+}
+
+/// Calls to other nodes that are not answered yet.
+#[derive(Default)]
+pub(crate) struct Calls {
+    waiting: BTreeMap<u64, Waiting>,
+    next: u64,
+    /// The number of calls from other nodes that are being served.
+    served_count: usize,
+}
+
+impl Control {
+    /// Gives up calls that have taken too long.
+    pub(super) fn expire_calls(&mut self, now: Instant) {
+        self.calls.waiting.retain(|_, waiting| waiting.until > now);
+    }
+}
+
+impl Handle {
+    /// The state of the cluster, as the control core knows it.
+    pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
+        let cluster_state = self.on_core(CONTROL_CORE, |runtime| {
+            runtime
+                .state
+                .core
+                .replication
+                .as_ref()
+                .and_then(|replication| replication.state().cloned())
+        });
+        cluster_state
+            .await?
+            .ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
+    }
+
+    /// Runs a call on a node, perhaps this one.
+    pub(crate) async fn call(&self, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
+        let cluster_state = self.cluster_state().await?;
+        if cluster_state.own == Some(node) {
+            return Ok(serve(self, call).await);
+        }
+        let Some(member) = cluster_state.topology.by_node(node) else {
+            return Err(Error::Interrupted);
+        };
+        let address = member.address;
+        let (sender, receiver) = oneshot::async_channel();
+        let start = move |runtime: &mut Runtime| {
+            runtime.with_control(|control, context| {
+                if control.calls.waiting.len() >= CALL_COUNT_MAX {
+                    return;
+                }
+                control.calls.next += 1;
+                let id = control.calls.next;
+                let target = Target { node: Some(node), address, shard: CONTROL };
+                let link = context.links.dial(target);
+                let until = context.now.at + PATIENCE;
+                control.calls.waiting.insert(id, Waiting { until, caller: sender, link });
+                context.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
+            });
+        };
+        self.on_core(CONTROL_CORE, start).await?;
+        receiver.await.map_err(|_| Error::Interrupted)?
+    }
+
+    pub(crate) async fn clear_cluster(&self) -> Result<(), Error> {
+        let (sender, receiver) = oneshot::async_channel();
+        let start = move |runtime: &mut Runtime| {
+            let now = runtime.state.time();
+            let version = runtime.state.core.replication.as_mut()?.tick(now);
+            let change = Change::Clear(version.timestamp.0, version.node.0);
+            // The receiver may have been dropped.
+            runtime.change_request(change, Box::new(move |result| drop(sender.send(result))));
+            Some(version)
+        };
+        let version = self.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
+        let result = receiver.await.map_err(|_| Error::Interrupted)?;
+        result.map_err(|failure| match failure {
+            Failure::Refused(refusal) => Error::TopologyRefused { refusal },
+            Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
+        })?;
+        let deadline = std::time::Instant::now() + PATIENCE;
+        let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
+        loop {
+            let cluster_state = self.cluster_state().await?;
+            let mut are_cleared = true;
+            for node in &cluster_state.alive {
+                let answer = self.call(*node, call.clone()).await;
+                are_cleared &= answer == Ok(CallAnswer::Is(true));
+            }
+            if are_cleared {
+                return Ok(());
+            }
+            if std::time::Instant::now() > deadline {
+                return Err(Error::Interrupted);
+            }
+            futures_lite::future::yield_now().await;
+        }
+    }
+}
+
+impl Control {
+    /// Handles a call of another node, or an answer.
+    pub(super) fn take_call_frame(
+        &mut self,
+        context: &mut ControlContext<'_>,
+        link: LinkId,
+        bytes: &[u8],
+    ) -> Result<(), &'static str> {
+        let (tag, bytes) = bytes.split_first().ok_or("a call is empty")?;
+        if *tag == body::ANSWER {
+            let (id, answer) = CallAnswer::decode(bytes)?;
+            if self.calls.waiting.get(&id).is_none_or(|waiting| waiting.link != link) {
+                // The call was given up, or another node was asked.
+                return Ok(());
+            }
+            if let Some(Waiting { caller, .. }) = self.calls.waiting.remove(&id) {
+                // The receiver may have been dropped.
+                let _ = caller.send(Ok(answer));
+            }
+            return Ok(());
+        }
+        let (id, call) = Call::decode(bytes)?;
+        let refusal = if context.links.node_of(link).is_none() {
+            Some("the node that calls is not a member here")
+        } else {
+            (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls are under way")
+        };
+        if let Some(why) = refusal {
+            let answer = CallAnswer::Failed(why.to_owned());
+            context.links.push(link, Kind::Command, body::tagged(body::ANSWER, &answer.encode(id)));
+            return Ok(());
+        }
+        self.calls.served_count += 1;
+        let handle = Handle::of_command(context.node);
+        context.tasks.spawn_quietly(Urgency::Background, async move {
+            let answer = serve(&handle, call).await;
+            let reply = move |runtime: &mut Runtime| {
+                runtime.with_control(|control, context| {
+                    control.calls.served_count -= 1;
+                    context.links.push(
+                        link,
+                        Kind::Command,
+                        body::tagged(body::ANSWER, &answer.encode(id)),
+                    );
+                });
+            };
+            // Fails only when the core has stopped.
+            let _ = handle.on_core(CONTROL_CORE, reply).await;
+        });
+        Ok(())
+    }
+}
+
+/// Answers a call from this node's own data.
+async fn serve(handle: &Handle, call: Call) -> CallAnswer {
+    if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
+        let serves = |runtime: &mut Runtime| {
+            runtime
+                .state
+                .core
+                .replication
+                .as_ref()
+                .is_some_and(|it| it.replica_state() == ReplicaState::Serving)
+        };
+        match handle.on_all_cores(serves).await {
+            Ok(serve) if serve.iter().all(|it| *it) => {}
+            Ok(_) => return CallAnswer::NotServing,
+            Err(error) => return CallAnswer::Failed(error.to_string()),
+        }
+    }
+    let result = match call {
+        Call::Snapshot { name, cut } => Ok(backup::begin(handle, &name, Timestamp(cut))),
+        Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
+        Call::Report => handle.report().await.map(CallAnswer::Report),
+        Call::Repair(id) => handle.repair_here(id).await,
+        // Asked by older nodes, which then show their clients all keys.
+        Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
+        Call::Count => key_count(handle).await.map(CallAnswer::Count),
+        Call::HasCleared { timestamp, node } => {
+            let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
+            let has_cleared = move |runtime: &mut Runtime| {
+                let replication = runtime.state.core.replication.as_ref();
+                replication.is_some_and(|replication| replication.has_cleared(version))
+            };
+            let cores = handle.on_all_cores(has_cleared).await;
+            cores.map(|cores| CallAnswer::Is(cores.into_iter().all(|it| it)))
+        }
+        Call::Walk { from, to, budget } => {
+            walk(handle, Token(from), Token(to), budget as usize).await
+        }
+        Call::Range { first, end, budget } => {
+            let range = KeyRange { first, end };
+            let found = ordered::step_own(handle, &range, budget as usize).await;
+            found.map(|found| {
+                found.map_or(CallAnswer::Unordered, |(keys, next)| CallAnswer::Range(keys, next))
+            })
+        }
+    };
+    result.unwrap_or_else(|error| CallAnswer::Failed(error.to_string()))
+}
+
+/// The number of this node's keys. None is reported only when no crash can bring one back: a flush is then left out.
+async fn key_count(handle: &Handle) -> Result<u64, Error> {
+    let count = handle.stats().await?.key_count;
+    for core in (0..handle.node().layout.core_count).filter(|_| count == 0) {
+        handle.on_shards(core, |shards| shards.iter_mut().for_each(Shard::hold_all)).await?;
+    }
+    Ok(count)
+}
+
+async fn walk(
+    handle: &Handle,
+    from: Token,
+    to: Token,
+    mut budget: usize,
+) -> Result<CallAnswer, Error> {
+    const STEP_SLOTS: usize = 2_048;
+    let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
+    while let Some(at) = next
+        && at <= to
+        && budget > 0
+        && bytes < ANSWER_BYTES_MAX
+    {
+        let slots = budget.min(STEP_SLOTS);
+        let (found, after) = step_own(handle, at, slots, |_| true).await?;
+        bytes += found.iter().map(Vec::len).sum::<usize>();
+        keys.extend(found.into_iter().filter(|key| handle.token_of(key) <= to));
+        next = after;
+        budget -= slots;
+    }
+    let next = next.filter(|next| *next <= to).map(|next| next.0);
+    Ok(CallAnswer::Keys(keys, next))
+}
+
+/// Makes all cores stop accepting writes, and asks whether they hold any data.
+pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
+    let left = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
+    let is_empty = Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let latest = Arc::new(std::sync::atomic::AtomicU64::new(0));
+    for port in &node.ports {
+        let (left, is_empty, node) = (Arc::clone(&left), Arc::clone(&is_empty), Arc::clone(node));
+        let latest = Arc::clone(&latest);
+        let work = move |runtime: &mut Runtime| {
+            use std::sync::atomic::Ordering;
+            let Core { replication: Some(replication), shards, .. } = &mut runtime.state.core
+            else {
+                return;
+            };
+            let survey = replication.survey(shards);
+            is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
+            latest.fetch_max(survey.latest, Ordering::AcqRel);
+            if left.fetch_sub(1, Ordering::AcqRel) == 1 {
+                let is_empty = is_empty.load(Ordering::Acquire);
+                let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
+                let message = Message::Call(Box::new(move |runtime| runtime.surveyed(via, survey)));
+                // A full mailbox drops the message: the proposer asks again.
+                let _ = node.ports[own].try_post(message);
+            }
+        };
+        // As above.
+        let _ = port.try_post(Message::Call(Box::new(work)));
+    }
+}

@@ -1,0 +1,693 @@
+//! One core's connections to peers.
+//!
+//! A core dials one link for each shard of each peer that owns a token of this core's. If nodes have as
+//! many shards as cores, and as many as each other, that is one link per core and node. One more link
+//! connects the control cores. Messages wait in a link until the turn ends, and leave as one frame. The
+//! other end's answers come back on the same link.
+//!
+//! # Invariants
+//!
+//! - Bytes that wait for one peer are bounded: beyond [`WAITING_BYTES_MAX`] no message is accepted,
+//!   nor one that fits into no frame. The sender is told that it would not arrive.
+//! - A stranger's data is only read during its handshake, and only for [`Carrier::connect_timeout`];
+//!   strangers are bounded in number: see [`arrivals`](super::arrivals).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::identity::{
+    Handshake, Hello, Local, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
+};
+use gridkv_cluster::model::MemberId;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::topology::Epoch;
+use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
+use gridkv_cluster::wire::message::{self, Ask, DecodeError, Message, Reply, ReplyKind};
+use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
+use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
+use gridkv_core::replication::Place;
+use gridkv_core::reply_to::LinkId;
+use gridkv_net::ring::{ConnectionId, DataRing};
+
+use super::link::{Link, LinkState, Target, WAITING_BYTES_MAX};
+use super::link_log::LinkLog;
+use super::peers::{Figures, Traffic, rules};
+use super::transport::Carrier;
+use crate::runtime::sockets::strangers::UnidentifiedPeers;
+
+/// Time for the last message to a peer that is refused, which has the reason.
+const LAST_WORDS: Duration = Duration::from_millis(100);
+
+/// Longest frame between control cores, in bytes. A longer one is not sent.
+const OTHER_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
+
+pub(crate) struct Links {
+    pub(super) local: Arc<Local>,
+    pub(super) hello: Hello,
+    pub(super) carrier: Carrier,
+    pub(super) links: BTreeMap<LinkId, Link>,
+    /// Links to peers that may not be open: only these need their timers checked. Those of strangers have one
+    /// timer together.
+    pub(super) unopened: BTreeSet<LinkId>,
+    /// Links of peers that have connected, and have not proven who they are.
+    pub(super) strangers: UnidentifiedPeers<LinkId, Instant>,
+    by_target: BTreeMap<Target, LinkId>,
+    /// By the connection's slot.
+    by_slot: Vec<Option<(ConnectionId, LinkId)>>,
+    next_id: u32,
+    /// What lost links to members have carried.
+    pub(super) lost_traffic: BTreeMap<NodeId, Traffic>,
+    /// Links with something to send.
+    queue: Vec<LinkId>,
+    /// Connections that are closed once their last data has left.
+    closing: Vec<(ConnectionId, Instant)>,
+    /// Links to close, because their peers are no members any more.
+    gone: Vec<LinkId>,
+    /// Links that were made before this node had a new store.
+    outdated: Vec<LinkId>,
+    /// Members by identity, of the present topology.
+    nodes: BTreeMap<MemberId, NodeId>,
+    /// Addresses of the members.
+    addresses: BTreeSet<SocketAddr>,
+    /// Numbers that tell a member's store from one that replaced it: those of the topology, and the last
+    /// ones that the members have sent.
+    stores: BTreeMap<NodeId, u64>,
+    stores_heard: BTreeMap<NodeId, u64>,
+    /// Nodes that are excluded.
+    revoked: BTreeSet<MemberId>,
+    /// Keys that were revoked at this node.
+    pub(super) shut_out: BTreeSet<PublicKey>,
+    link_log: LinkLog,
+    /// An address where this node's own key was seen.
+    pub(super) duplicate_at: Option<SocketAddr>,
+    /// The address of a node that has connected and belongs to a cluster, and its epoch, while this
+    /// one belongs to none.
+    pub(super) heard: Option<(SocketAddr, Epoch)>,
+    pub(super) bytes_in: u64,
+    pub(super) bytes_out: u64,
+    pub(super) frames_in: u64,
+    pub(super) frames_out: u64,
+    /// The number of connections that were closed because of invalid data.
+    pub(super) refused: u64,
+}
+
+/// Lower tokens belong to the control.
+const FIRST_LINK: u32 = 16;
+
+impl Links {
+    pub(crate) fn new(local: Arc<Local>, hello: Hello, carrier: Carrier) -> Self {
+        Self {
+            local,
+            hello,
+            strangers: UnidentifiedPeers::new(rules(carrier.connect_timeout)),
+            carrier,
+            links: BTreeMap::new(),
+            unopened: BTreeSet::new(),
+            by_target: BTreeMap::new(),
+            by_slot: Vec::new(),
+            next_id: FIRST_LINK,
+            lost_traffic: BTreeMap::new(),
+            queue: Vec::new(),
+            closing: Vec::new(),
+            gone: Vec::new(),
+            outdated: Vec::new(),
+            nodes: BTreeMap::new(),
+            addresses: BTreeSet::new(),
+            stores: BTreeMap::new(),
+            stores_heard: BTreeMap::new(),
+            revoked: BTreeSet::new(),
+            shut_out: BTreeSet::new(),
+            link_log: LinkLog::default(),
+            duplicate_at: None,
+            heard: None,
+            bytes_in: 0,
+            bytes_out: 0,
+            frames_in: 0,
+            frames_out: 0,
+            refused: 0,
+        }
+    }
+
+    /// Applies a change of the members, and closes links to those that are gone. `own` are the
+    /// first and the last token of this core.
+    pub(super) fn set_topology(
+        &mut self,
+        cluster_state: &ClusterState,
+        own: Option<(Token, Token)>,
+    ) {
+        self.hello.epoch = cluster_state.topology.epoch;
+        self.hello.cluster_id = cluster_state.topology.cluster;
+        let members = &cluster_state.topology.members;
+        self.nodes = members.iter().map(|it| (it.id(), it.node())).collect();
+        self.addresses = members.iter().map(|it| it.address).collect();
+        self.stores = members.iter().map(|it| (it.node(), it.store)).collect();
+        let is_member = |node: &NodeId| members.iter().any(|it| it.node() == *node);
+        self.lost_traffic.retain(|node, _| is_member(node));
+        self.revoked =
+            cluster_state.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
+        self.revoked.extend(self.shut_out.iter().map(PublicKey::id));
+        self.cut_revoked();
+        let address_of = |node| cluster_state.topology.by_node(node).map(|member| member.address);
+        let is_gone =
+            |it: &&Target| it.node.is_some_and(|node| address_of(node) != Some(it.address));
+        let gone: Vec<Target> = self.by_target.keys().filter(is_gone).copied().collect();
+        for target in gone {
+            let id = self.by_target.remove(&target).expect("the link exists");
+            self.gone.push(id);
+        }
+        // Dialled before there is anything to send, so that it is known which peers cannot be
+        // reached.
+        let Some((first, last)) = own else { return };
+        let own_address = self.hello.address;
+        for member in members.iter().filter(|it| it.address != own_address) {
+            for shard in ShardRange::owners(first, last, member.shard_count) {
+                self.dial(Target { node: Some(member.node()), address: member.address, shard });
+            }
+        }
+    }
+
+    /// Excludes the owner of a key, whatever the members have agreed on.
+    pub(super) fn shut_out(&mut self, key: PublicKey) {
+        self.shut_out.insert(key);
+        self.revoked.insert(key.id());
+        self.cut_revoked();
+    }
+
+    fn cut_revoked(&mut self) {
+        let is_revoked = |link: &Link| link.peer.is_some_and(|it| self.revoked.contains(&it));
+        let revoked = self.links.iter().filter(|(_, link)| is_revoked(link));
+        self.outdated.extend(revoked.map(|(id, _)| *id));
+    }
+
+    /// Ends the links to peers that are not among these.
+    pub(super) fn keep_only(&mut self, peers: &BTreeSet<MemberId>) {
+        let is_other = |link: &Link| link.peer.is_some_and(|it| !peers.contains(&it));
+        let others = self.links.iter().filter(|(_, link)| is_other(link));
+        self.outdated.extend(others.map(|(id, _)| *id));
+    }
+
+    /// Trusts other keys from now on. Links to peers without a trusted key are made anew, as far as
+    /// possible.
+    pub(super) fn trust(&mut self, local: &Arc<Local>) {
+        self.local = Arc::clone(local);
+        let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
+        let trusted: BTreeSet<MemberId> = keys.iter().map(PublicKey::id).collect();
+        let is_lost = |link: &Link| link.peer.is_some_and(|peer| !trusted.contains(&peer));
+        let lost = self.links.iter().filter(|(_, link)| is_lost(link));
+        self.outdated.extend(lost.map(|(id, _)| *id));
+    }
+
+    /// Called when this node may have a new store. Peers learn of it by a new handshake on each
+    /// link.
+    pub(super) fn set_store(&mut self, store: u64) {
+        if std::mem::replace(&mut self.hello.store, store) != store {
+            self.outdated.extend(self.links.keys().copied());
+        }
+    }
+
+    /// Whether nodes encrypt their connections.
+    pub(super) const fn is_encrypted(&self) -> bool {
+        self.carrier.tls.is_some()
+    }
+
+    /// Adds the counters of the links to `figures`.
+    pub(super) fn count(&self, figures: &mut Figures) {
+        figures.bytes_in += self.bytes_in;
+        figures.bytes_out += self.bytes_out;
+        figures.frames_in += self.frames_in;
+        figures.frames_out += self.frames_out;
+        figures.refused += self.refused + self.strangers.turned_away_count();
+        figures.turned_away += self.strangers.turned_away_count();
+    }
+
+    /// An unused number for a link.
+    pub(super) fn next_token(&mut self) -> u32 {
+        let token = self.next_id;
+        self.next_id = self.next_id.checked_add(1).unwrap_or(FIRST_LINK);
+        token
+    }
+
+    pub(crate) fn of_connection(&self, connection: ConnectionId) -> Option<LinkId> {
+        let entry = self.by_slot.get(connection.slot())?.as_ref()?;
+        (entry.0 == connection).then_some(entry.1)
+    }
+
+    /// Queues a link that has TLS output to send.
+    pub(super) fn answer_sealed(&mut self, id: LinkId) {
+        if self.links.get(&id).is_some_and(Link::has_sealed_output) {
+            self.queue.push(id);
+        }
+    }
+
+    pub(super) fn is_revoked(&self, id: MemberId) -> bool {
+        self.revoked.contains(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (LinkId, &Link)> {
+        self.links.iter().map(|(id, link)| (*id, link))
+    }
+
+    pub(super) fn get(&mut self, id: LinkId) -> Option<&mut Link> {
+        self.links.get_mut(&id)
+    }
+
+    /// Two sets of nodes. The first are those without an open link, and those whose store is not the one
+    /// in the topology: the latter have lost their data, and are not counted. The second are those whose
+    /// link is down: messages to them would be lost.
+    pub(super) fn unopened(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+        let (mut unopened, mut failing) = (BTreeSet::new(), BTreeSet::new());
+        for link in self.unopened.iter().filter_map(|id| self.links.get(id)) {
+            let target = link.target.filter(|target| target.shard != CONTROL);
+            let Some(node) = target.and_then(|target| target.node) else { continue };
+            unopened.insert(node);
+            if link.is_failing() {
+                failing.insert(node);
+            }
+        }
+        let is_other = |(node, store): &(&NodeId, &u64)| self.stores.get(node) != Some(store);
+        unopened.extend(self.stores_heard.iter().filter(is_other).map(|(node, _)| *node));
+        (unopened, failing)
+    }
+
+    /// Whether a member has this IP address.
+    pub(super) fn is_known(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        let first = SocketAddr::new(ip, 0);
+        let next = self.addresses.range(first..).next();
+        next.is_some_and(|address| address.ip() == ip)
+    }
+
+    /// The time of the next timer of any link.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let closing = self.closing.iter().map(|(_, at)| *at);
+        let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.due_at());
+        let has_work = !self.gone.is_empty() || !self.outdated.is_empty();
+        let now = has_work.then_some(Instant::ZERO);
+        links.chain(closing).chain(self.strangers.due_at()).chain(now).min()
+    }
+
+    /// Queues a message on the link to a peer's shard. Returns `false` when it would not arrive.
+    pub(super) fn send(&mut self, to: Place, ask: Ask, archive: &[u8]) -> bool {
+        let id = self.dial(to.into());
+        let link = self.links.get_mut(&id).expect("the link exists");
+        if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
+            return false;
+        }
+        let was_empty = link.waiting_bytes() == 0;
+        let is_taken = link.push_ask(ask, archive);
+        if was_empty && is_taken {
+            self.queue.push(id);
+        }
+        is_taken
+    }
+
+    /// Queues an answer on the link on which the request came, if that still exists.
+    pub(super) fn reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
+        let Some(link) = self.links.get_mut(&id) else { return };
+        if !link.is_open() || link.waiting_bytes() > WAITING_BYTES_MAX {
+            return;
+        }
+        let was_empty = link.waiting_bytes() == 0;
+        if link.push_reply(reply, record) && was_empty {
+            self.queue.push(id);
+        }
+    }
+
+    /// Refuses all requests of a frame because this node has another topology: the peer asks again.
+    ///
+    /// # Errors
+    ///
+    /// When the frame cannot be read.
+    pub(super) fn refuse_all(&mut self, id: LinkId, body: &[u8]) -> Result<(), DecodeError> {
+        let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
+        for message in message::read(body) {
+            if let Message::Ask(Ask { request: request @ 1.., .. }, _) = message? {
+                self.reply(id, Reply::new(request, kind), &[]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues a command on the link to a peer's shard. Returns `false` when it would not arrive.
+    pub(super) fn send_command(&mut self, to: Place, entry: &[u8]) -> bool {
+        let id = self.dial(to.into());
+        let link = self.links.get_mut(&id).expect("the link exists");
+        if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
+            return false;
+        }
+        let is_taken = link.push_command(entry, false);
+        self.queue.push(id);
+        is_taken
+    }
+
+    /// Queues the reply to a command on the link on which the command came, if that still exists.
+    pub(super) fn reply_command(&mut self, id: LinkId, entry: &[u8]) {
+        let Some(link) = self.links.get_mut(&id) else { return };
+        if link.is_open() && link.waiting_bytes() <= WAITING_BYTES_MAX {
+            link.push_command(entry, true);
+            self.queue.push(id);
+        }
+    }
+
+    /// Whether the link connects control cores, rather than a shard.
+    pub(super) fn is_control(&self, id: LinkId) -> bool {
+        self.links.get(&id).is_some_and(|link| link.shard == CONTROL)
+    }
+
+    /// Queues another frame on a link.
+    pub(super) fn push(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
+        let Some(link) = self.links.get_mut(&id) else { return };
+        if link.waiting_bytes() > WAITING_BYTES_MAX || body.len() > OTHER_BYTES_MAX {
+            return;
+        }
+        link.others.push((kind, body));
+        link.traffic.messages_out += 1;
+        self.queue.push(id);
+    }
+
+    /// The link to a target, which is dialled if there is none.
+    pub(super) fn dial(&mut self, target: Target) -> LinkId {
+        if let Some(id) = self.by_target.get(&target) {
+            return *id;
+        }
+        let id = LinkId(self.next_token());
+        self.links.insert(id, Link::dialled(target, Instant::ZERO));
+        self.unopened.insert(id);
+        self.by_target.insert(target, id);
+        id
+    }
+
+    pub(super) fn note_connection(&mut self, connection: ConnectionId, id: LinkId) {
+        if connection.slot() >= self.by_slot.len() {
+            self.by_slot.resize(connection.slot() + 1, None);
+        }
+        self.by_slot[connection.slot()] = Some((connection, id));
+    }
+}
+
+/// A change of a link's state.
+#[derive(Debug)]
+pub(super) enum Change {
+    Opened(LinkId),
+    /// Requests sent on it will not be answered.
+    Lost(Option<NodeId>),
+}
+
+/// Connecting, handshakes, losses and sending.
+impl Links {
+    /// The node at the other end, if it is a member.
+    pub(super) fn node_of(&self, id: LinkId) -> Option<NodeId> {
+        let link = self.links.get(&id)?;
+        self.nodes.get(&link.peer?).copied()
+    }
+
+    /// Dials links that are due, and gives up those that take too long.
+    pub(super) fn run_timers(&mut self, ring: &mut DataRing, now: Instant) -> Vec<Change> {
+        let mut changes = Vec::new();
+        self.turn_out_late(ring, now);
+        self.closing.retain(|(connection, at)| {
+            if *at <= now {
+                ring.close(*connection);
+            }
+            *at > now
+        });
+        for id in std::mem::take(&mut self.gone) {
+            if let Some(link) = self.remove(id) {
+                close(ring, &link, id);
+                // A member that has moved does not answer what it was asked where it was before.
+                let target = link.target.filter(|target| target.shard != CONTROL);
+                let is_member = |node: &NodeId| self.nodes.values().any(|it| it == node);
+                let node = target.and_then(|target| target.node).filter(is_member);
+                changes.push(Change::Lost(node));
+            }
+        }
+        for id in std::mem::take(&mut self.outdated) {
+            changes.extend(self.lose(ring, id, now));
+        }
+        let due = |link: &Link| link.due_at().is_some_and(|at| at <= now);
+        let is_due = |id: &&LinkId| self.links.get(id).is_some_and(due);
+        let due: Vec<LinkId> = self.unopened.iter().filter(is_due).copied().collect();
+        for id in due {
+            let link = self.links.get(&id).expect("the link exists");
+            if matches!(link.state, LinkState::Waiting(_)) {
+                if let Err(error) = self.connect(ring, id, now) {
+                    self.tell_failure(id, &error.to_string());
+                    changes.extend(self.lose(ring, id, now));
+                }
+            } else {
+                self.tell_failure(id, "it does not answer");
+                changes.extend(self.lose(ring, id, now));
+            }
+        }
+        changes
+    }
+
+    fn connect(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> std::io::Result<()> {
+        let link = self.links.get_mut(&id).expect("the caller has looked it up");
+        let dialled = self.carrier.streams.dial(link.address)?;
+        ring.watch(Arc::clone(&dialled.socket), dialled.ready, id.0);
+        link.state = LinkState::Connecting(dialled.socket, now + self.carrier.connect_timeout);
+        Ok(())
+    }
+
+    /// Called when a socket that was connecting is connected, or has failed.
+    pub(super) fn on_ready(
+        &mut self,
+        ring: &mut DataRing,
+        id: LinkId,
+        now: Instant,
+    ) -> Option<Change> {
+        let link = self.links.get_mut(&id)?;
+        if !matches!(link.state, LinkState::Connecting(..)) {
+            return None;
+        }
+        let target = link.target.expect("only what is dialled connects");
+        let LinkState::Connecting(socket, _) =
+            std::mem::replace(&mut link.state, LinkState::Waiting(now))
+        else {
+            unreachable!("the link's state was matched")
+        };
+        let is_encrypted = self.is_encrypted();
+        let preamble = Preamble::new(target.shard, is_encrypted);
+        let socket = match self.carrier.finish_dial(socket, preamble) {
+            Ok(socket) => socket,
+            Err(error) => {
+                self.tell_failure(id, &error.to_string());
+                return self.lose(ring, id, now);
+            }
+        };
+        let proven_key = self.carrier.proven_key(&socket);
+        let connection = ring.adopt(socket);
+        let (handshake, first) =
+            Handshake::initiate(&self.local, self.hello, random(), target.shard);
+        let link = self.links.get_mut(&id).expect("the link exists");
+        let until = now + self.carrier.connect_timeout;
+        link.state = LinkState::Shaking(connection, Box::new(handshake), until);
+        link.proven_key = proven_key;
+        link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.dial()));
+        link.others.insert(0, (Kind::Handshake, first));
+        self.queue.push(id);
+        self.note_connection(connection, id);
+        None
+    }
+
+    /// Handles a part of the handshake.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the peer is refused, in words.
+    pub(super) fn on_handshake(
+        &mut self,
+        id: LinkId,
+        bytes: &[u8],
+    ) -> Result<Option<Change>, String> {
+        let local = Arc::clone(&self.local);
+        let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
+        let LinkState::Shaking(connection, handshake, _) = &mut link.state else {
+            return Err("the peer repeated its handshake".to_owned());
+        };
+        let connection = *connection;
+        let is_revoked = |id: MemberId| self.revoked.contains(&id);
+        let step = match handshake.on_message(&local, bytes) {
+            Ok(_) if handshake.claimed_id().is_some_and(is_revoked) => Err(Refusal::Revoked),
+            step => step,
+        };
+        let step = match step {
+            Ok(step) => step,
+            Err(refusal) => {
+                if matches!(refusal, Refusal::Own | Refusal::ByPeer(Reason::Own)) {
+                    self.duplicate_at = link.target.map(|target| target.address);
+                }
+                if let Some(reason) = refusal.encode() {
+                    link.others.push((Kind::Handshake, reason));
+                    self.queue.push(id);
+                }
+                return Err(refusal.to_string());
+            }
+        };
+        let claimed = handshake.claimed().filter(|it| it.cluster_id != 0);
+        if let Some(theirs) = claimed.filter(|_| self.hello.cluster_id == 0) {
+            self.heard = Some((theirs.address, Epoch(theirs.epoch)));
+        }
+        match step {
+            Step::Send(bytes) => {
+                link.others.push((Kind::Handshake, bytes));
+                self.queue.push(id);
+                Ok(None)
+            }
+            Step::Finished { send, peer } => self.open(id, connection, send, &peer).map(Some),
+        }
+    }
+
+    fn open(
+        &mut self,
+        id: LinkId,
+        connection: ConnectionId,
+        send: Option<Vec<u8>>,
+        peer: &Peer,
+    ) -> Result<Change, String> {
+        let node = self.nodes.get(&peer.id).copied();
+        self.stores_heard.extend(node.map(|node| (node, peer.hello.store)));
+        if self.revoked.contains(&peer.id) {
+            return Err(Refusal::Revoked.to_string());
+        }
+        let link = self.links.get_mut(&id).expect("the caller has looked it up");
+        if link.target.is_some_and(|target| target.node.is_some() && target.node != node) {
+            return Err("another node than the member that was there has answered".to_owned());
+        }
+        if self.hello.cluster_id != 0
+            && peer.hello.cluster_id != 0
+            && peer.hello.cluster_id != self.hello.cluster_id
+        {
+            return Err("it belongs to another cluster of the same name".to_owned());
+        }
+        let is_encrypted = self.carrier.is_encrypted(link, peer)?;
+        if let Some(last) = send {
+            link.last_of_handshake = Some(last);
+            self.queue.push(id);
+        }
+        let (send, receive) = match &peer.keys {
+            // The encryption protects the data already.
+            Some(_) if is_encrypted => (Seal::Checksum, Seal::Checksum),
+            None => (Seal::Checksum, Seal::Checksum),
+            Some(keys) => (Seal::Key(keys.send), Seal::Key(keys.receive)),
+        };
+        link.receive_seal = receive;
+        link.seal_after_handshake = Some(send);
+        link.state = LinkState::Open(connection);
+        self.unopened.remove(&id);
+        self.strangers.remove(id);
+        link.peer = Some(peer.id);
+        link.failures = 0;
+        let address = link.target.map_or(link.address, |target| target.address);
+        self.link_log.forget(address);
+        self.queue.push(id);
+        Ok(Change::Opened(id))
+    }
+
+    /// The seal that the other end's frames must have on a link that was just opened.
+    pub(super) fn receive_seal(&self, id: LinkId) -> Seal {
+        self.links.get(&id).map_or(Seal::Checksum, |link| link.receive_seal)
+    }
+
+    pub(super) fn remove(&mut self, id: LinkId) -> Option<Link> {
+        self.unopened.remove(&id);
+        self.strangers.remove(id);
+        self.links.remove(&id)
+    }
+
+    /// Called when the connection is gone, or of no more use.
+    pub(super) fn lose(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> Option<Change> {
+        let node = self.node_of(id);
+        let link = self.links.get_mut(&id)?;
+        let node = node.or_else(|| link.target?.node);
+        let last = link.take_last_words();
+        match link.connection() {
+            Some(connection) if !last.is_empty() && !ring.is_sending(connection) => {
+                self.by_slot[connection.slot()] = None;
+                ring.send(connection, link.seal(last));
+                self.closing.push((connection, now + LAST_WORDS));
+            }
+            _ => close(ring, link, id),
+        }
+        if let Some(node) = node {
+            *self.lost_traffic.entry(node).or_default() += std::mem::take(&mut link.traffic);
+        }
+        let target = link.target;
+        link.fail(now);
+        self.unopened.insert(id);
+        let Some(target) = target else {
+            self.remove(id);
+            return None;
+        };
+        if target.shard == CONTROL {
+            // Dialled again when there is something to send.
+            self.remove(id);
+            self.by_target.remove(&target);
+            return Some(Change::Lost(None));
+        }
+        Some(Change::Lost(node))
+    }
+
+    /// The latest problem with a peer that this node tries to reach.
+    pub(super) fn trouble(&self) -> Option<String> {
+        self.link_log.latest()
+    }
+
+    /// Logs why a peer cannot be reached.
+    pub(super) fn tell_failure(&mut self, id: LinkId, why: &str) {
+        if let Some(link) = self.links.get(&id) {
+            self.link_log.on_failure(link, why);
+        }
+    }
+
+    /// Logs why a handshake has failed.
+    pub(super) fn tell_refusal(&mut self, id: LinkId, why: &str) {
+        if let Some(link) = self.links.get(&id) {
+            self.link_log.on_refusal(link, why);
+        }
+    }
+
+    /// Sends all queued data, with one send per link.
+    pub(super) fn flush(&mut self, ring: &mut DataRing, wall: WallTime) {
+        for id in std::mem::take(&mut self.queue) {
+            let Some(link) = self.links.get_mut(&id) else { continue };
+            let Some(connection) = link.connection() else { continue };
+            if ring.is_sending(connection) {
+                self.queue.push(id);
+                continue;
+            }
+            let mut out = Vec::new();
+            let wall_ms = wall.as_millis();
+            let is_open = link.is_open();
+            link.write_handshake(wall_ms, &mut out);
+            if is_open {
+                link.write_frames(wall_ms, &mut out, &mut self.frames_out);
+            }
+            let out = link.seal(out);
+            if !out.is_empty() {
+                self.bytes_out += out.len() as u64;
+                link.traffic.bytes_out += out.len() as u64;
+                // At once, so that the peer works while clients are answered here.
+                drop(ring.send_now(connection, out));
+            }
+        }
+    }
+}
+
+pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
+    match &link.state {
+        LinkState::Connecting(..) => ring.unwatch(id.0),
+        LinkState::Shaking(connection, ..) | LinkState::Open(connection) => ring.close(*connection),
+        LinkState::Waiting(_) => {}
+    }
+}
+
+pub(super) fn random() -> [u8; 32] {
+    let mut bytes = [0; 32];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        .expect("the kernel has random bytes");
+    bytes
+}

@@ -1,0 +1,113 @@
+//! What the links to each member carry, for the metrics and the status.
+
+use std::collections::BTreeMap;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+use gridkv_cluster::replication::Stats;
+use gridkv_cluster::{NodeId, anti_entropy, swim};
+use gridkv_net::ring::DataRing;
+use serde::Serialize;
+
+use super::links::Links;
+use crate::runtime::sockets::strangers::Rules;
+
+/// Counters of links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Traffic {
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    /// Messages, many of which may be in one frame.
+    pub(crate) messages_in: u64,
+    pub(crate) messages_out: u64,
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+        self.messages_in += other.messages_in;
+        self.messages_out += other.messages_out;
+    }
+}
+
+/// The links between this node and a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PeerFigures {
+    pub(crate) traffic: Traffic,
+    /// Links that are open now.
+    pub(crate) link_count: u64,
+    /// Bytes that wait to be sent.
+    pub(crate) queued_bytes: u64,
+    /// The longest smoothed round trip of a link.
+    pub(crate) round_trip: Option<Duration>,
+}
+
+impl AddAssign for PeerFigures {
+    fn add_assign(&mut self, other: Self) {
+        self.traffic += other.traffic;
+        self.link_count += other.link_count;
+        self.queued_bytes += other.queued_bytes;
+        self.round_trip = self.round_trip.max(other.round_trip);
+    }
+}
+
+impl Links {
+    /// The figures of this core's links, by member.
+    pub(super) fn figures(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerFigures> {
+        let lost = self.lost_traffic.iter().map(|(node, traffic)| {
+            (*node, PeerFigures { traffic: *traffic, ..PeerFigures::default() })
+        });
+        let mut all: BTreeMap<NodeId, PeerFigures> = lost.collect();
+        for (id, link) in self.iter() {
+            let Some(node) = self.node_of(id).or_else(|| link.target?.node) else { continue };
+            let connection = link.connection();
+            let socket = connection.and_then(|it| ring.socket(it));
+            let round_trip = socket.and_then(|it| self.carrier.streams.round_trip(it));
+            let unsent = connection.map_or(0, |it| ring.unsent_bytes(it));
+            *all.entry(node).or_default() += PeerFigures {
+                traffic: link.traffic,
+                link_count: link.is_open().into(),
+                queued_bytes: (link.waiting_bytes() + unsent) as u64,
+                round_trip,
+            };
+        }
+        all
+    }
+}
+
+/// Counters, summed over all cores.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Figures {
+    pub(crate) replication: Stats,
+    pub(crate) op_count: u64,
+    pub(crate) promise_count: u64,
+    pub(crate) lost_count: u64,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    pub(crate) frames_in: u64,
+    pub(crate) frames_out: u64,
+    pub(crate) refused: u64,
+    /// Connections that had to go before they had proven anything.
+    pub(crate) turned_away: u64,
+    pub(crate) swim: swim::Stats,
+    pub(crate) handed_over: u64,
+    pub(crate) local_health: u32,
+    pub(crate) datagrams_refused: u64,
+    pub(crate) comparisons: anti_entropy::Stats,
+}
+
+/// Most strangers of each step, and most of one address.
+const STRANGER_COUNT_MAX: usize = 256;
+const COUNT_PER_ADDRESS: usize = 128;
+/// Time for the first bytes when places are rare. A peer sends them with the end of its connect.
+const SILENCE_MAX: Duration = Duration::from_millis(300);
+/// The bounds for peers that may take `patience` for a step.
+pub(super) const fn rules(patience: Duration) -> Rules {
+    Rules {
+        count_max: STRANGER_COUNT_MAX,
+        count_per_address: COUNT_PER_ADDRESS,
+        silence_max: SILENCE_MAX,
+        patience,
+    }
+}

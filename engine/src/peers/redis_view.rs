@@ -1,0 +1,422 @@
+//! The cluster as clients of Redis Cluster see it.
+//!
+//! A slot's master is the first of its replicas that answers and accepts clients: the node that proposes its changes,
+//! unless it is suspected for a moment. The other replicas are shown as replicas. So each member that answers is master
+//! of some slots and replica of others, and every node serves every key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use gridkv_cluster::Token;
+use gridkv_cluster::model::NodeId;
+use gridkv_cluster::replication::Quorums;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::topology::Topology;
+use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::topology::placement::Placement;
+use gridkv_cluster::topology::replica_set::ReplicaSet;
+use gridkv_core::error::Error;
+
+use super::control::CONTROL_CORE;
+use super::status::{MemberStatus, Status};
+use crate::api::handle::Handle;
+
+/// The number of copies that answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Copies {
+    /// For the keys with the fewest copies.
+    pub(crate) least: usize,
+    pub(crate) wanted: usize,
+    /// Whether all keys have the same number.
+    pub(crate) are_same: bool,
+    /// Whether the loss of one more member would end service at `quorum` for some keys.
+    pub(crate) is_last: bool,
+}
+
+/// The leader of each slot, as this node sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct Leaders {
+    topology: Arc<Topology>,
+    placement: Arc<Placement>,
+    own: Option<NodeId>,
+    /// Smallest number of copies with which a write is acknowledged.
+    copies_min: usize,
+    /// Members that answer, including this one.
+    heard: BTreeSet<NodeId>,
+}
+
+impl Leaders {
+    pub(super) fn new(cluster_state: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
+        let (topology, placement) =
+            (Arc::clone(&cluster_state.topology), Arc::clone(&cluster_state.placement));
+        let copies_min = topology.copies_min();
+        Self { topology, placement, own: cluster_state.own, copies_min, heard }
+    }
+
+    /// The member that leads a token's slot; `None` if no replica of the slot accepts clients. If
+    /// none of them answers, it is the first that accepts clients.
+    pub(crate) fn of(&self, token: Token) -> Option<NodeId> {
+        let takes_clients = |node: &&NodeId| {
+            self.topology.by_node(**node).is_some_and(|member| member.clients.is_some())
+        };
+        let mut replicas = self.placement.replicas(token).iter().filter(takes_clients);
+        let first = replicas.clone().next();
+        replicas.find(|node| self.heard.contains(node)).or(first).copied()
+    }
+
+    /// Whether each slot has the same leader in both.
+    pub(crate) fn are_same(&self, other: &Self) -> bool {
+        if self.topology.epoch == other.topology.epoch && self.heard == other.heard {
+            return true;
+        }
+        // A leader can only change where a run of one of the two begins.
+        self.runs().chain(other.runs()).all(|(token, _)| self.of(token) == other.of(token))
+    }
+
+    fn runs(&self) -> impl Iterator<Item = (Token, u16)> {
+        self.placement.runs(Token::MIN, Token::MAX)
+    }
+
+    /// Whether this node leads a token's slot.
+    pub(crate) fn is_own(&self, token: Token) -> bool {
+        self.of(token) == self.own
+    }
+
+    /// The first token from `token` on in a slot that this node leads.
+    pub(crate) fn next_own(&self, mut token: Token) -> Option<Token> {
+        self.own?;
+        while !self.is_own(token) {
+            token = self.placement.run_end(token).next()?;
+        }
+        Some(token)
+    }
+
+    /// The number of copies that answer, and whether one more loss can be tolerated.
+    pub(crate) fn copies(&self, quorums: Quorums) -> Copies {
+        let wanted = usize::from(self.topology.replica_count);
+        let (mut least, mut most, mut is_last) = (usize::MAX, 0, false);
+        for (from, _) in self.runs() {
+            let heard = self.placement.replicas(from).iter().filter(|it| self.heard.contains(it));
+            let heard: Vec<NodeId> = heard.copied().collect();
+            (least, most) = (least.min(heard.len()), most.max(heard.len()));
+            let set = self.placement.set(from);
+            is_last |= heard.iter().any(|lost| {
+                let is_left = |node| node != *lost && self.heard.contains(&node);
+                !quorums.are_met(set, self.copies_min, is_left)
+            });
+        }
+        Copies { least, wanted, are_same: least == most, is_last }
+    }
+
+    /// This node's part of a count of all keys. The parts of all members that lead slots add up to
+    /// the count.
+    pub(crate) fn part_of(&self, count: u64) -> u64 {
+        let (mut below, mut own) = (0, 0);
+        for (token, slot_count) in self.runs() {
+            let leader = self.of(token);
+            if leader.is_none() || leader < self.own {
+                below += u64::from(slot_count);
+            } else if leader == self.own {
+                own += u64::from(slot_count);
+            }
+        }
+        let up_to = |slot_count: u64| {
+            let part = u128::from(count) * u128::from(slot_count) / u128::from(SLOT_COUNT);
+            u64::try_from(part).expect("a part of it")
+        };
+        up_to(below + own) - up_to(below)
+    }
+}
+
+impl Handle {
+    /// The leader of each slot.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotApplied`] before the node knows of a topology.
+    pub(crate) async fn leaders(&self) -> Result<Leaders, Error> {
+        let find = |core: &mut crate::runtime::Runtime| {
+            let replication = core.state.core.replication.as_ref()?;
+            Some(Leaders::new(replication.state()?, replication.heard()))
+        };
+        let why = gridkv_cluster::replication::Why::NoCluster;
+        self.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })
+    }
+}
+
+/// A member that clients can connect to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Node {
+    /// Forty hexadecimal digits, as Redis tools expect.
+    pub(crate) id: String,
+    pub(crate) endpoint: Endpoint,
+    /// The address at which other nodes reach it.
+    pub(crate) address: SocketAddr,
+    pub(crate) is_self: bool,
+    /// The same as in [`MemberStatus`].
+    pub(crate) state: &'static str,
+    /// Whether it answers.
+    pub(crate) is_heard: bool,
+}
+
+/// Consecutive slots with the same copies. Nodes are given by index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Run {
+    pub(crate) first: u16,
+    pub(crate) last: u16,
+    pub(crate) master: usize,
+    pub(crate) replicas: Vec<usize>,
+}
+
+/// The number of slots, by whether enough copies answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SlotCounts {
+    pub(crate) assigned: u16,
+    /// Slots of which enough copies answer for reads and writes at `quorum`.
+    pub(crate) ok: u16,
+    /// Slots of which enough copies answer only if suspected members are counted.
+    pub(crate) suspected: u16,
+    /// All other slots.
+    pub(crate) failed: u16,
+}
+
+/// The whole cluster, as clients see it.
+#[derive(Clone, Debug)]
+pub(crate) struct RedisClusterView {
+    pub(crate) nodes: Vec<Node>,
+    /// In the order of the slots, without those that have no master.
+    pub(crate) runs: Vec<Run>,
+    pub(crate) counts: SlotCounts,
+}
+
+impl RedisClusterView {
+    /// The view that follows from `status`. `reached` is the address at which a client has reached
+    /// this node, which is shown as its own.
+    pub(crate) fn new(status: &Status, reached: Option<Endpoint>, quorums: Quorums) -> Self {
+        let mut redis_view =
+            Self { nodes: Vec::new(), runs: Vec::new(), counts: SlotCounts::default() };
+        let heard =
+            |node: u16| status.leaders.as_ref().is_some_and(|it| it.heard.contains(&NodeId(node)));
+        let mut indexes = BTreeMap::new();
+        for member in status.members.iter().filter(|it| it.node != 0 || it.is_self) {
+            let own = reached.clone().filter(|_| member.is_self);
+            let Some(endpoint) = own.or_else(|| member.clients.as_ref()?.parse().ok()) else {
+                continue;
+            };
+            indexes.insert(NodeId(member.node), redis_view.nodes.len());
+            redis_view.nodes.push(Node {
+                id: long_id(member),
+                endpoint,
+                address: member.address.parse().expect("a member's address is valid"),
+                is_self: member.is_self,
+                state: member.state,
+                is_heard: member.is_self || heard(member.node),
+            });
+        }
+        if let Some(leaders) = status.leaders.as_ref().filter(|it| it.own.is_some()) {
+            redis_view.add_slots(leaders, &indexes, quorums);
+        }
+        redis_view
+    }
+
+    fn add_slots(
+        &mut self,
+        leaders: &Leaders,
+        indexes: &BTreeMap<NodeId, usize>,
+        quorums: Quorums,
+    ) {
+        for (from, slot_count) in leaders.runs() {
+            let replicas = leaders.placement.replicas(from);
+            let first = from.slot().number();
+            let last = first + (slot_count - 1);
+            self.count(slot_count, leaders.placement.set(from), leaders, indexes, quorums);
+            let Some(leader) = leaders.of(from) else { continue };
+            let Some(&master) = indexes.get(&leader) else { continue };
+            let others = replicas.iter().filter(|node| **node != leader);
+            let replicas = others.filter_map(|node| indexes.get(node).copied()).collect();
+            let run = Run { first, last, master, replicas };
+            match self.runs.last_mut() {
+                Some(before)
+                    if (before.master, &before.replicas) == (run.master, &run.replicas)
+                        && before.last + 1 == first =>
+                {
+                    before.last = last;
+                }
+                _ => self.runs.push(run),
+            }
+        }
+    }
+
+    fn count(
+        &mut self,
+        slot_count: u16,
+        set: &ReplicaSet,
+        leaders: &Leaders,
+        indexes: &BTreeMap<NodeId, usize>,
+        quorums: Quorums,
+    ) {
+        let is_suspected = |node: NodeId| {
+            indexes.get(&node).is_some_and(|index| self.nodes[*index].state == "suspect")
+        };
+        let is_heard = |node: NodeId| leaders.heard.contains(&node);
+        let is_sure = |node: NodeId| is_heard(node) && !is_suspected(node);
+        let counts = &mut self.counts;
+        counts.assigned += slot_count;
+        if quorums.are_met(set, leaders.copies_min, is_sure) {
+            counts.ok += slot_count;
+        } else if quorums.are_met(set, leaders.copies_min, is_heard) {
+            counts.suspected += slot_count;
+        } else {
+            counts.failed += slot_count;
+        }
+        assert_eq!(counts.ok + counts.suspected + counts.failed, counts.assigned);
+    }
+
+    /// The masters, each with its slots.
+    pub(crate) fn masters(&self) -> BTreeMap<usize, Vec<(u16, u16)>> {
+        let mut masters: BTreeMap<usize, Vec<(u16, u16)>> = BTreeMap::new();
+        for run in &self.runs {
+            let ranges = masters.entry(run.master).or_default();
+            match ranges.last_mut() {
+                Some(before) if before.1 + 1 == run.first => before.1 = run.last,
+                _ => ranges.push((run.first, run.last)),
+            }
+        }
+        masters
+    }
+
+    /// The nodes that keep a copy of every slot of a master.
+    pub(crate) fn replicas_of(&self, master: usize) -> Vec<usize> {
+        let mut runs = self.runs.iter().filter(|run| run.master == master);
+        let Some(first) = runs.next() else { return Vec::new() };
+        let mut replicas = first.replicas.clone();
+        runs.for_each(|run| replicas.retain(|index| run.replicas.contains(index)));
+        replicas
+    }
+
+    /// The runs in the order in which clients see them: one slot of each master comes first, without
+    /// replicas.
+    ///
+    /// A client that gives each node one role takes the first that it sees (redis-py). Without this
+    /// order it would take most masters for replicas, and send them no requests.
+    pub(crate) fn shown_runs(&self) -> Vec<Run> {
+        let (mut shown, mut rest, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for run in &self.runs {
+            let mut run = run.clone();
+            run.replicas.retain(|index| self.nodes[*index].is_heard);
+            if seen.insert(run.master) && !run.replicas.is_empty() {
+                shown.push(Run { last: run.first, replicas: Vec::new(), ..run });
+                run.first += 1;
+            }
+            if run.first <= run.last {
+                rest.push(run);
+            }
+        }
+        shown.append(&mut rest);
+        shown
+    }
+}
+
+fn long_id(member: &MemberStatus) -> String {
+    // Tools show the first digits.
+    format!("{:0<40}", member.identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use gridkv_cluster::replication::ReplicaState;
+    use gridkv_cluster::topology::{Change, Member};
+    use gridkv_cluster::wire::VERSION;
+
+    use gridkv_cluster::Slot;
+
+    use super::*;
+
+    fn member(number: u16) -> Member {
+        let address = SocketAddr::from(([10, 0, 0, 1], 7_000 + number));
+        Member {
+            id: u64::from(number) * 1_000_003,
+            node: 0,
+            key: [0; 32],
+            name: number.to_string(),
+            address,
+            clients: Some(address.into()),
+            zone: String::new(),
+            weight: 128,
+            place: 0,
+            shard_count: 1,
+            store: 1,
+            version: VERSION,
+        }
+    }
+
+    /// The leaders that `own` sees among `count` members with two copies of each key; those in
+    /// `silent` accept no clients.
+    fn leaders(count: u16, own: u16, heard: &[u16], silent: &[u16]) -> Leaders {
+        let newcomer = |number| {
+            let clients = member(number).clients.filter(|_| !silent.contains(&number));
+            Member { clients, ..member(number) }
+        };
+        let mut topology = Topology::first(7, [7; 16], 2, newcomer(1));
+        for number in 2..=count {
+            let change = Change::Join(newcomer(number));
+            topology = topology.after(&change).expect("it can join").expect("it is new");
+        }
+        let cluster_state = ClusterState {
+            is_collecting: false,
+            placement: Arc::new(Placement::new(&topology)),
+            topology: Arc::new(topology),
+            own: Some(NodeId(own)),
+            alive: BTreeSet::new(),
+            suspected: BTreeSet::new(),
+            stopping: BTreeSet::new(),
+            has_restarted: false,
+            replica_state: ReplicaState::Serving,
+        };
+        Leaders::new(&cluster_state, heard.iter().copied().map(NodeId).collect())
+    }
+
+    #[test]
+    fn parts_of_count_add_up_whoever_is_there() {
+        for (count, heard) in [(1, &[1][..]), (3, &[1, 2, 3]), (5, &[1, 2, 3, 4, 5]), (5, &[2, 5])]
+        {
+            for keys in [0, 1, 2, 16_383, 1_000_003, u64::MAX / 2] {
+                let part = |own| leaders(count, own, heard, &[]).part_of(keys);
+                assert_eq!((1..=count).map(part).sum::<u64>(), keys, "{keys} of {count}");
+            }
+        }
+    }
+
+    #[test]
+    fn copies_that_do_not_answer_are_missed() {
+        // New members do not have their copies yet.
+        let copies =
+            |count, heard: &[u16]| leaders(count, 1, heard, &[]).copies(Quorums::default());
+        let one = Copies { least: 1, wanted: 2, are_same: true, is_last: true };
+        assert_eq!((copies(1, &[1]), copies(3, &[1, 2, 3])), (one, one));
+        assert_eq!(copies(3, &[2, 3]), Copies { least: 0, is_last: false, ..one });
+    }
+
+    /// A slot is led by its first replica that answers and takes clients.
+    #[test]
+    fn first_serving_replica_leads_the_slot() {
+        let leaders = leaders(4, 1, &[1, 2, 3], &[3]);
+        for slot in Slot::all() {
+            let replicas = leaders.placement.replicas(slot.first());
+            let able: Vec<NodeId> = replicas.iter().copied().filter(|node| node.0 < 3).collect();
+            // If no replica that accepts clients answers, one that does not answer is named.
+            let silent = replicas.contains(&NodeId(4)).then_some(NodeId(4));
+            assert_eq!(leaders.of(slot.first()), able.first().copied().or(silent), "slot {slot}");
+        }
+        let mut token = Some(Token::MIN);
+        let mut own = BTreeSet::new();
+        while let Some(at) = token.and_then(|token| leaders.next_own(token)) {
+            own.insert(at.slot().number());
+            token = at.slot().last().next();
+        }
+        let led = Slot::all().filter(|slot| leaders.of(slot.first()) == Some(NodeId(1)));
+        assert_eq!(own, led.map(Slot::number).collect());
+    }
+}

@@ -1,0 +1,95 @@
+//! What members say of themselves: each knows best whether its disk is full, and what it has to do. So that any node
+//! can speak for the whole cluster, it asks the others every now and then.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use gridkv_cluster::wire::VERSION_REPORTS;
+use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
+use gridkv_core::error::Error;
+use gridkv_core::shard::Shard;
+
+use crate::api::handle::Handle;
+use crate::runtime::Runtime;
+use crate::telemetry::metrics::Totals;
+
+/// Time after which a report says nothing any more.
+const KNOWN_FOR: Duration = Duration::from_secs(30);
+/// Longest time for asking all members once.
+const ROUND_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// The latest ones of the other members, by name.
+    others: Mutex<BTreeMap<String, (Instant, Report)>>,
+    /// The times in this node's own report.
+    times: [AtomicU32; 2],
+}
+
+impl Reports {
+    /// Sets the times of this node's latest reads and writes: see [`Report::times`].
+    pub(crate) fn set_times(&self, times: [u32; 2]) {
+        self.times.iter().zip(times).for_each(|(own, new)| own.store(new, Ordering::Relaxed));
+    }
+
+    /// The reports that still count.
+    pub(crate) fn latest(&self) -> Vec<(String, Report)> {
+        let reports = self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < KNOWN_FOR;
+        reports.iter().filter(is_new).map(|(name, (_, it))| (name.clone(), it.clone())).collect()
+    }
+}
+
+impl Handle {
+    /// Asks all members that answer how they are.
+    pub(crate) async fn ask_others(&self) -> Result<(), Error> {
+        let cluster_state = self.cluster_state().await?;
+        let begun = Instant::now();
+        let others =
+            cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
+        let others = others.filter(|it| it.version >= VERSION_REPORTS);
+        let mut reports = BTreeMap::new();
+        for member in others.filter(|it| cluster_state.alive.contains(&it.node())) {
+            if begun.elapsed() > ROUND_MAX {
+                break;
+            }
+            if let Ok(CallAnswer::Report(report)) = self.call(member.node(), Call::Report).await {
+                reports.insert(member.name.clone(), (Instant::now(), report));
+            }
+        }
+        let is_member =
+            |name: &String| cluster_state.topology.members.iter().any(|it| it.name == *name);
+        let mut known = self.node().reports.others.lock().unwrap_or_else(PoisonError::into_inner);
+        known.retain(|name, _| is_member(name));
+        known.extend(reports);
+        Ok(())
+    }
+
+    /// What this node says of itself.
+    pub(crate) async fn report(&self) -> Result<Report, Error> {
+        let look = |runtime: &mut Runtime| {
+            let shards = &runtime.state.core.shards;
+            (shards.iter().any(Shard::has_failed), shards.fullness())
+        };
+        let cores = self.on_all_cores(look).await?;
+        let mut troubles = Vec::new();
+        let stopped = self.stopped_cores();
+        if !stopped.is_empty() {
+            troubles.push(format!("stopped cores: {stopped:?}"));
+        }
+        if cores.iter().any(|(has_failed, _)| *has_failed) {
+            troubles.push("a log has failed: restart it".to_owned());
+        }
+        troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
+        troubles.extend(self.node().snapshots.upload_trouble());
+        let totals = Totals::collect(self).await?;
+        let free_bytes = self.node().snapshots.free_bytes();
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a rate")]
+        let per_second = totals.all.per_second.commands.max(0.0) as u64;
+        let times = &self.node().reports.times;
+        let times = [0, 1].map(|at| times[at].load(Ordering::Relaxed));
+        Ok(Report { troubles, per_second, times, free_bytes })
+    }
+}

@@ -1,0 +1,515 @@
+//! Creates a node's part in its cluster, from its options and its data directory.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use gridkv_cluster::identity::{Hello, Identity, Local};
+use gridkv_cluster::swim::{self, Swim};
+use gridkv_cluster::topology::Member;
+use gridkv_cluster::topology::agreement::{self, Agreement, Forming, Own};
+use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
+use gridkv_core::replication;
+use gridkv_net::ring::DataRing;
+use gridkv_net::transport::{Datagrams, Registry};
+use gridkv_storage::directory::{Directory, TOPOLOGY};
+use gridkv_storage::disk::is_no_room;
+use gridkv_storage::{Durability, Eviction, Retention};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::control::{CONTROL_CORE, Control, ControlSetup};
+use super::links::{Links, random};
+use super::seeds::{Seeds, resolve};
+use super::transport::Carrier;
+use super::{Cluster, coordinator_config, identity_files, shut_out, state_writer, trust};
+use crate::config::{ClusterConfig, Config};
+use crate::error::{OpenError, wrong};
+
+#[cfg(feature = "otlp")]
+use crate::telemetry::otlp::Collector;
+
+/// This file exists while the node may have acknowledged writes that are not on disk yet. If it exists
+/// at a start, the node was killed in such a state.
+const UNSETTLED_FILE: &str = "unsettled";
+/// Its name otherwise: a full disk may have no room for a new file.
+const SETTLED_FILE: &str = "settled";
+
+/// The number of times that the node was found to lack acknowledged writes. After each of them its data
+/// counts as a new store.
+const LOSSES_FILE: &str = "losses";
+
+/// With this size a node with all slots compares them in 64 sections with each peer.
+const SECTION_SLOTS: u16 = 256;
+
+/// State about the cluster that all cores of a node share.
+pub(crate) struct ClusterNode {
+    local: Arc<Local>,
+    /// For the cores, until they have ended. It listens for other nodes, which reach it at its member's address.
+    carrier: Mutex<Option<Carrier>>,
+    /// The secret for computing tokens in a cluster that this node forms.
+    token_secret: [u8; TokenKey::BYTES],
+    hello: Hello,
+    member: Member,
+    file: PathBuf,
+    unsettled_file: PathBuf,
+    /// For the control core, until that has started.
+    datagrams: Mutex<Option<Box<dyn Datagrams>>>,
+    /// Set when another process has this node's identity.
+    conflict: AtomicBool,
+    /// Takes the spans of traced operations.
+    #[cfg(feature = "otlp")]
+    pub(super) collector: Option<Collector>,
+    /// Whether another member answers, which has to be told when this node stops.
+    is_accompanied: AtomicBool,
+    /// The number of the node's store. Losses of data, each of which changes it, are counted in the
+    /// directory.
+    store: AtomicU64,
+}
+
+impl ClusterNode {
+    /// Reads the node's identity, and binds its addresses.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError`], which names the option at fault.
+    pub(crate) fn open(
+        config: &Config,
+        transports: &Registry,
+        directory: &Directory,
+
+        listen_address: Option<SocketAddr>,
+        started: WallTime,
+    ) -> Result<Option<Self>, OpenError> {
+        let shard_count = directory.shard_count();
+        let options = &config.cluster;
+        let (path, token_secret) = (directory.path(), directory.token_key().secret());
+        let Some(bind) = options.address else {
+            check_alone(config)?;
+            return Ok(None);
+        };
+        check(config)?;
+        let address = announced(options, bind)?;
+        let identity = identity_files::load_or_create(path)
+            .map_err(|error| wrong("data", &error.to_string()))?;
+        let security = trust::security(config, &identity, path)?;
+        let local = Local { identity, security, cluster: options.name.clone() };
+        local.check().map_err(|error| wrong("cluster_name", &error.to_string()))?;
+        // A store in memory is a new one at each start.
+        let store = match config.is_on_disk().then(|| count_losses(path)) {
+            Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
+            // The loss is counted at a later start. Until then the store is a new one each time.
+            Some(Err(error)) if is_no_room(&error) => number(&random()),
+            Some(Err(source)) => {
+                return Err(OpenError::Data { path: path.display().to_string(), source });
+            }
+            None => number(&random()),
+        };
+        let run = started.as_millis();
+        let hello = Hello { address, store, epoch: 0, run, cluster_id: 0 };
+        let (carrier, datagrams) = Carrier::open(options, transports, bind, &local)?;
+        let mut member = member(options, &local.identity, address, shard_count, store);
+        member.clients = clients(config, listen_address, address);
+        tracing::info!(id = %local.identity.id(), name = member.name, %address, "cluster node");
+        #[cfg(feature = "otlp")]
+        let collector = (!options.otlp.is_empty())
+            .then(|| Collector::start(&options.otlp, &member.name))
+            .transpose()
+            .map_err(|problem| wrong("otlp", &problem))?;
+        let node = Self {
+            local: Arc::new(local),
+            carrier: Mutex::new(Some(carrier)),
+            hello,
+            member,
+            token_secret,
+            unsettled_file: path.join(UNSETTLED_FILE),
+            file: path.join(TOPOLOGY),
+            datagrams: Mutex::new(Some(datagrams)),
+            conflict: AtomicBool::new(false),
+            #[cfg(feature = "otlp")]
+            collector,
+            is_accompanied: AtomicBool::new(false),
+            store: AtomicU64::new(store),
+        };
+        if config.durability != Durability::Commit && config.is_on_disk() {
+            node.note_unsettled().map_err(|source| {
+                let path = node.unsettled_file.display().to_string();
+                OpenError::Data { path, source }
+            })?;
+        }
+        Ok(Some(node))
+    }
+
+    /// The node's identity, and its trust in others as it was at the start.
+    pub(super) const fn local(&self) -> &Arc<Local> {
+        &self.local
+    }
+
+    /// The secret for computing tokens, if the node has belonged to a cluster before.
+    pub(crate) fn kept_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
+        // An invalid file is reported when the agreement is made from it.
+        agreement::kept_token_secret(&std::fs::read(&self.file).ok()?)
+    }
+
+    /// Notes that the node acknowledges writes before they are on disk, so that a kill is noticed at
+    /// the next start.
+    ///
+    /// # Errors
+    ///
+    /// The error of the file system.
+    pub(crate) fn note_unsettled(&self) -> std::io::Result<()> {
+        if self.unsettled_file.exists() {
+            return Ok(());
+        }
+        let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
+        if std::fs::rename(settled_file, &self.unsettled_file).is_err() {
+            File::create(&self.unsettled_file)?.sync_all()?;
+        }
+        File::open(self.unsettled_file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()
+    }
+
+    /// Notes that all logs are closed, and on disk.
+    pub(crate) fn note_settled(&self) {
+        let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
+        if let Err(error) = std::fs::rename(&self.unsettled_file, settled_file)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "the next start will find the node behind");
+        }
+    }
+
+    /// The number of the node's store. It changes when data was lost.
+    pub(crate) fn store(&self) -> u64 {
+        self.store.load(Ordering::Acquire)
+    }
+
+    /// Called when the store with the number `lost` has less data than other nodes remember, or parts of it cannot be
+    /// read. Returns its new number, which also holds after a restart; `None` if it has another number already.
+    pub(crate) fn lose_store(&self, lost: u64) -> Option<u64> {
+        let next = lost.wrapping_add(1);
+        let replaced = self.store.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire);
+        replaced.ok()?;
+        tracing::error!(
+            "this node's data lacks what it has acknowledged: was an older copy of its directory put in place, or are \
+             files of it damaged? It fetches what it lacks from the others, and is counted for reads and votes again \
+             key by key"
+        );
+        if let Err(error) = count_loss(self.directory()) {
+            tracing::error!(%error, "the next start will not know of it");
+        }
+        Some(next)
+    }
+
+    /// The data directory.
+    pub(super) fn directory(&self) -> &Path {
+        self.file.parent().unwrap_or_else(|| Path::new("."))
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.member.name
+    }
+
+    pub(crate) fn set_accompanied(&self, is_accompanied: bool) {
+        self.is_accompanied.store(is_accompanied, Ordering::Release);
+    }
+
+    /// Whether another member answers, as last heard by the control core.
+    pub(crate) fn is_accompanied(&self) -> bool {
+        self.is_accompanied.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_conflict(&self) {
+        self.conflict.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_conflict(&self) -> bool {
+        self.conflict.load(Ordering::Acquire)
+    }
+
+    /// Creates one core's part. `resume_after` is above every version that its shards have ever
+    /// used.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError`], when the address is in use or the saved state is damaged.
+    pub(crate) fn core(
+        &self,
+        config: &Config,
+        core: usize,
+        ring: &mut DataRing,
+    ) -> Result<Cluster, OpenError> {
+        let carrier = self.carrier.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let carrier = carrier.expect("the transport outlives the cores");
+        let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
+        let mut cluster =
+            Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
+        for key in shut_out::load(self.directory())
+            .map_err(|error| wrong("data", &format!("the revoked keys cannot be read: {error}")))?
+        {
+            cluster.links.shut_out(key);
+        }
+        if core == CONTROL_CORE {
+            cluster.control = Some(Box::new(self.control(&config.cluster, peer_waiting, ring)?));
+        }
+        Ok(cluster)
+    }
+
+    /// The settings of a core's replication.
+    pub(crate) fn replication(options: &ClusterConfig) -> replication::ReplicationSetup {
+        replication::ReplicationSetup {
+            config: coordinator_config(options),
+            sync_log_bytes: options.sync_log_bytes,
+            seed: number(&random()),
+            repair_interval: options.repair_interval,
+            section_slots: SECTION_SLOTS,
+            move_rate: options.move_rate,
+        }
+    }
+
+    /// Gives the address back. The cores have ended, and a handle may keep this for long.
+    pub(crate) fn stop_listening(&self) {
+        *self.carrier.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    fn control(
+        &self,
+        options: &ClusterConfig,
+        peer_waiting: Arc<OwnedFd>,
+        ring: &mut DataRing,
+    ) -> Result<Control, OpenError> {
+        let address = self.hello.address;
+        let datagrams = self.datagrams.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let swim_own = swim::Own {
+            id: self.local.identity.id(),
+            address,
+            run: self.hello.run,
+            cluster: xxh3_64(options.name.as_bytes()),
+        };
+        let swim = Swim::new(swim_config(options), swim_own, number(&random()), Instant::ZERO);
+        let seeds = Seeds::new(&options.join);
+        let own = Own {
+            member: self.member.clone(),
+            seeds: seeds.addresses(),
+            forming: match (options.bootstrap, options.join.is_empty()) {
+                (true, true) => Forming::AtOnce,
+                (true, false) | (false, true) => Forming::Unheard,
+                (false, false) => Forming::Never,
+            },
+            replica_count: options.replica_count,
+            copies_min: options.copies_min.unwrap_or(0),
+            token_secret: self.token_secret,
+            replaces: options.replaces.clone(),
+            drift_max: options.clock_drift_max,
+        };
+        let kept = match std::fs::read(&self.file) {
+            Ok(bytes) => Some(bytes),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(source) => {
+                return Err(OpenError::Data { path: self.file.display().to_string(), source });
+            }
+        };
+        if let Some(spoken) = kept.as_deref().and_then(agreement::kept_version)
+            && spoken > options.protocol
+        {
+            let problem = format!("the members speak version {spoken} by now, and do not go back");
+            return Err(wrong("protocol", &problem));
+        }
+        let cluster_id = number(&random()).max(1);
+        let seed = number(&random());
+        let agreement = Agreement::new(own, kept.as_deref(), cluster_id, seed, Instant::ZERO)
+            .map_err(|_| {
+                let path = self.file.display();
+                let problem =
+                    "is damaged, or of another version: restore it, or let the node join anew";
+                wrong("data", &format!("{path} {problem}"))
+            })?;
+        let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
+        let parts = ControlSetup {
+            member: member::Member::new(
+                now,
+                swim,
+                agreement,
+                member::Config { evict_after: options.evict_after },
+            ),
+            local: Arc::clone(&self.local),
+            run: self.hello.run,
+            datagrams: datagrams.expect("the control core has the gossip socket"),
+            peer_waiting,
+            connect_timeout: options.connect_timeout,
+            file: self.file.clone(),
+            seeds,
+        };
+        Ok(Control::new(parts, ring))
+    }
+}
+
+/// The number of losses of data so far.
+fn read_losses(directory: &Path) -> std::io::Result<u64> {
+    match std::fs::read_to_string(directory.join(LOSSES_FILE)) {
+        Ok(text) => text.trim().parse().map_err(std::io::Error::other),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+/// Adds one to the number of losses.
+fn count_loss(directory: &Path) -> std::io::Result<u64> {
+    let losses = read_losses(directory)? + 1;
+    state_writer::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
+    Ok(losses)
+}
+
+/// The number of losses of data so far, including that of a kill before the log was on disk.
+fn count_losses(directory: &Path) -> std::io::Result<u64> {
+    let known = read_losses(directory)?;
+    if !directory.join(UNSETTLED_FILE).exists() {
+        return Ok(known);
+    }
+    tracing::error!(
+        "this node was killed before its log was on disk, and may lack what it has acknowledged: it \
+         fetches that from the others, and is counted for reads and votes again key by key"
+    );
+    let losses = count_loss(directory)?;
+    std::fs::rename(directory.join(UNSETTLED_FILE), directory.join(SETTLED_FILE))?;
+    Ok(losses)
+}
+
+fn swim_config(options: &ClusterConfig) -> swim::Config {
+    swim::Config {
+        probe_interval: options.probe_interval,
+        probe_timeout: options.probe_timeout,
+        exchange_interval: options.exchange_interval,
+        forget_after: options.forget_after,
+        ..swim::Config::lan()
+    }
+}
+
+/// Checks that a node without a cluster has no options about one.
+///
+/// # Errors
+///
+/// [`OpenError`], which names the option.
+pub(crate) fn check_alone(config: &Config) -> Result<(), OpenError> {
+    let options = &config.cluster;
+    assert_eq!(options.address, None);
+    let problem = "needs `cluster`, the address at which other nodes reach this one";
+    let given = [
+        ("join", !options.join.is_empty()),
+        ("bootstrap", options.bootstrap),
+        ("announce", config.announce.is_some()),
+        ("cluster_announce", options.announce.is_some()),
+    ];
+    let given = given.into_iter().find(|(_, is_given)| *is_given);
+    given.map_or(Ok(()), |(option, _)| Err(wrong(option, problem)))
+}
+
+/// The address that other nodes are given for this one. Blocks if that is a host name.
+fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, OpenError> {
+    let Some(endpoint) = &options.announce else {
+        if bind.ip().to_canonical().is_unspecified() {
+            let problem = "nobody can connect to a wildcard: other nodes need an address of this one, \
+                           here or in `cluster_announce`";
+            return Err(wrong("cluster", problem));
+        }
+        return Ok(bind);
+    };
+    let unresolved = |why: &str| wrong("cluster_announce", &format!("{endpoint}: {why}"));
+    let found = resolve(endpoint).map_err(|error| unresolved(&error.to_string()))?;
+    let found = found.into_iter().filter(|it| !it.ip().to_canonical().is_unspecified());
+    let found: Vec<SocketAddr> = found.collect();
+    // A socket that listens on an IPv4 address only accepts IPv4.
+    let is_fitting = |it: &&SocketAddr| it.is_ipv4() == bind.is_ipv4();
+    let address = found.iter().find(is_fitting).or_else(|| found.first());
+    address.copied().ok_or_else(|| unresolved("it has no address that others can reach"))
+}
+
+/// The address that clients of other nodes are given for this one; `None` if it accepts no clients.
+fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> Option<Endpoint> {
+    let listen = listen?;
+    let host = if listen.ip().to_canonical().is_unspecified() { address.ip() } else { listen.ip() };
+    let reached = SocketAddr::new(host, listen.port());
+    Some(config.announce.clone().unwrap_or_else(|| reached.into()))
+}
+
+/// Checks options that depend on each other.
+fn check(config: &Config) -> Result<(), OpenError> {
+    let options = &config.cluster;
+    if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
+        let problem = "a write may wait for a lease as long as `max_clock_drift`: `request_timeout` has to be longer";
+        return Err(wrong("read_leases", problem));
+    }
+    if config.announce.is_some()
+        && config.listen.iter().all(|it| it.tcp().is_none())
+        && config.tls.address.is_none()
+    {
+        return Err(wrong("announce", "needs `listen`: this node takes no clients"));
+    }
+    if config.eviction != Eviction::Refuse {
+        let is_cache = config.retention == Retention::Cache;
+        let (option, what) =
+            if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
+        let problem =
+            format!("{what} forgets keys, which replicas would bring back: it needs a node alone");
+        return Err(wrong(option, &problem));
+    }
+    if options.probe_timeout * 2 > options.probe_interval {
+        return Err(wrong("probe_timeout", "must be at most half of `probe_interval`"));
+    }
+    if options.exchange_interval < options.probe_interval {
+        return Err(wrong("exchange_interval", "must be at least `probe_interval`"));
+    }
+    for (option, quorum) in [
+        ("min_copies", options.copies_min),
+        ("write_quorum", options.write_quorum),
+        ("read_quorum", options.read_quorum),
+    ] {
+        if quorum.is_some_and(|quorum| quorum > options.replica_count) {
+            return Err(wrong(option, "must be at most `replicas`"));
+        }
+    }
+    let majority = options.replica_count / 2 + 1;
+    let (write, read) = (options.write_quorum, options.read_quorum);
+    let (write, read) = (write.unwrap_or(majority), read.unwrap_or(majority));
+    if write + read <= options.replica_count {
+        let problem = "must be so many that `read_quorum` and it together are more than `replicas`: \
+                       else reads at quorum miss acknowledged writes; `one` is for that";
+        return Err(wrong("write_quorum", problem));
+    }
+    Ok(())
+}
+
+fn member(
+    options: &ClusterConfig,
+    identity: &Identity,
+    address: SocketAddr,
+    shard_count: u16,
+    store: u64,
+) -> Member {
+    let name = if options.node_name.is_empty() {
+        identity.id().to_string()[..8].to_owned()
+    } else {
+        options.node_name.clone()
+    };
+    Member {
+        id: identity.id().0,
+        node: 0,
+        key: identity.public().0,
+        name,
+        address,
+        clients: None,
+        zone: options.zone.clone(),
+        weight: options.virtual_nodes,
+        place: identity.id().0,
+        shard_count,
+        store,
+        version: options.protocol,
+    }
+}
+
+fn number(bytes: &[u8; 32]) -> u64 {
+    let (first, _) = bytes.split_first_chunk::<8>().expect("a digest has 32 bytes");
+    u64::from_le_bytes(*first)
+}

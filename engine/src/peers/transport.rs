@@ -1,0 +1,120 @@
+//! The transport between nodes that the options choose, and who encrypts what it carries.
+
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::identity::{Identity, Local, Peer};
+use gridkv_cluster::wire::preamble::Preamble;
+use gridkv_net::transport::{
+    Datagrams, Encryption, Endpoint, Options, Registry, Streams, send_preamble,
+};
+
+use super::link::Link;
+use crate::config::{ClusterConfig, ClusterSecurity};
+use crate::error::{OpenError, wrong};
+use crate::runtime::sockets::listen::{failure, once_free};
+use crate::runtime::sockets::tls::Nodes;
+
+/// How the links of a node's cores reach peers.
+#[derive(Clone)]
+pub(crate) struct Carrier {
+    pub(super) streams: Arc<dyn Streams>,
+    /// The TLS configuration, if the nodes encrypt their connections themselves.
+    pub(super) tls: Option<Nodes>,
+    /// Whether the transport encrypts, and proves the keys of both ends.
+    proves_keys: bool,
+    /// Time limit for connecting, and for the handshake.
+    pub(super) connect_timeout: Duration,
+}
+
+impl Carrier {
+    /// Opens the transport at the address `bind`.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError`], which names the option at fault.
+    pub(super) fn open(
+        options: &ClusterConfig,
+        registry: &Registry,
+        bind: SocketAddr,
+        local: &Local,
+    ) -> Result<(Self, Box<dyn Datagrams>), OpenError> {
+        let transport = registry.get(&options.transport);
+        let transport = transport.map_err(|error| wrong("transport", &error.to_string()))?;
+        let encryption = transport.encryption();
+        if encryption == Encryption::Tls && !local.security.is_signing() {
+            let name = &options.transport;
+            let problem =
+                format!("{name} needs nodes that prove who they are: see `cluster_secret`");
+            return Err(wrong("transport", &problem));
+        }
+        let is_tls_wanted = match encryption {
+            Encryption::Optional => options.security == ClusterSecurity::Tls,
+            Encryption::Tls => true,
+            Encryption::Own => false,
+        };
+        let tls = is_tls_wanted.then(|| nodes(&local.identity)).transpose()?;
+        let opened = Options {
+            address: bind,
+            identity: local.identity.clone(),
+            peer_timeout: options.peer_timeout,
+            keepalive: options.keepalive,
+        };
+        let opened = once_free(|| transport.open(&opened));
+        let Endpoint { streams, datagrams } = opened.map_err(failure(&bind, "cluster"))?;
+        let proves_keys = encryption == Encryption::Own;
+        let connect_timeout = options.connect_timeout;
+        Ok((Self { streams, tls, proves_keys, connect_timeout }, datagrams))
+    }
+
+    /// Completes a connection, and sends its first bytes.
+    ///
+    /// # Errors
+    ///
+    /// The reason why it is not connected.
+    pub(super) fn finish_dial(
+        &self,
+        socket: Arc<OwnedFd>,
+        preamble: Preamble,
+    ) -> std::io::Result<OwnedFd> {
+        self.streams.finish(&socket)?;
+        send_preamble(&socket, preamble)?;
+        Arc::into_inner(socket).ok_or_else(|| std::io::ErrorKind::ResourceBusy.into())
+    }
+
+    /// The key that the other end of a stream has proven to the transport.
+    pub(super) fn proven_key(&self, socket: &OwnedFd) -> Option<[u8; 32]> {
+        self.streams.proven_key(socket.as_fd()).filter(|_| self.proves_keys)
+    }
+
+    /// Whether what a link carries is encrypted, by the node or by the transport.
+    ///
+    /// # Errors
+    ///
+    /// When the encryption ends at another node than `peer`, with which the link has shaken hands.
+    pub(super) fn is_encrypted(&self, link: &Link, peer: &Peer) -> Result<bool, String> {
+        let key = match &link.secure {
+            Some(secure) => secure.node_key(),
+            None if self.proves_keys => link.proven_key,
+            None => return Ok(false),
+        };
+        if key == Some(peer.key.0) {
+            Ok(true)
+        } else {
+            Err("somebody is between the nodes: TLS was begun with another key".to_owned())
+        }
+    }
+}
+
+#[cfg(feature = "tls")]
+#[expect(clippy::unnecessary_wraps, reason = "without TLS it fails")]
+fn nodes(identity: &Identity) -> Result<Nodes, OpenError> {
+    Ok(Nodes::new(identity.secret(), &identity.public().0))
+}
+
+#[cfg(not(feature = "tls"))]
+fn nodes(_: &Identity) -> Result<Nodes, OpenError> {
+    Err(wrong("cluster_security", "this program was built without TLS"))
+}

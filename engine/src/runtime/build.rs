@@ -1,0 +1,227 @@
+//! Builds what one core owns, on its own thread.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use gridkv_cluster::ShardRange;
+use gridkv_core::account::Unread;
+use gridkv_core::error::Outcome;
+use gridkv_core::machine::{Core, Setup};
+use gridkv_core::pubsub::changed::ChangedKeys;
+#[cfg(feature = "node")]
+use gridkv_core::scripts::cache::ScriptCache;
+use gridkv_core::shard::{Shard, ShardOptions};
+use gridkv_core::views::{RemovalListener, ViewOptions};
+use gridkv_net::ring::DataRing;
+use gridkv_storage::disk::IoPort;
+use gridkv_storage::read_index::read_index;
+use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
+
+use crate::api::closure;
+use crate::config::RuntimeKind;
+use crate::error::{OpenError, wrong};
+use crate::runtime::clock::SystemClock;
+use crate::runtime::cpus;
+use crate::runtime::data::Data;
+use crate::runtime::node::Node;
+use crate::runtime::node::RING;
+use crate::runtime::routing::Routing;
+use crate::runtime::tasks::Tasks;
+use crate::runtime::{CoreState, Runtime};
+use crate::server::Server;
+#[cfg(feature = "node")]
+use crate::server::feed::Feed;
+#[cfg(feature = "node")]
+use crate::server::session::ParsedRequests;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::hot_keys::HotKeys;
+use crate::telemetry::rates::Rates;
+#[cfg(feature = "node")]
+use crate::telemetry::requests::latencies::Latencies;
+use crate::telemetry::requests::slowlog::Slowlog;
+use crate::telemetry::turns::Turns;
+use crate::telemetry::waits::Queues;
+
+/// Builds everything that a core owns, on its own thread.
+pub(super) fn build_core(
+    id: usize,
+    node: &Arc<Node>,
+    listeners: Vec<OwnedFd>,
+    registry: &Registry,
+    data: Option<&Data>,
+) -> Result<Runtime, OpenError> {
+    let (mut ring, io) = open_io(id, node)?;
+    #[cfg(feature = "node")]
+    assert_eq!(listeners.len(), node.client_listeners.len(), "each listener has its socket");
+    listeners.into_iter().for_each(|listener| ring.listen(listener));
+    let open = |index| open_store(index, node, registry, data, &io);
+    let mut core =
+        core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
+    #[cfg(feature = "node")]
+    let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
+    let unread = Unread::default();
+    let now = Instant::now();
+    let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
+    let state = CoreState {
+        id,
+        node: Arc::clone(node),
+        routing: Routing::new(id, &core, &node.pubsub),
+        #[cfg(feature = "node")]
+        feed: Feed::new(id, Arc::clone(&node.pubsub.directory), core.effort().clone()),
+        core,
+        #[cfg(feature = "node")]
+        cluster: cluster.transpose()?.map(Box::new),
+        ready: Vec::new(),
+        #[cfg(feature = "node")]
+        link_events: Vec::new(),
+        kept: Default::default(),
+        unread: unread.clone(),
+        io,
+        settings: node.config.clone(),
+        paused: None,
+        #[cfg(feature = "node")]
+        scripts: ScriptCache::default(),
+        counters: Counters::default(),
+        #[cfg(feature = "node")]
+        latencies: Latencies::new(now),
+        queues: Queues::new(now),
+        rates: Rates::new(now),
+        hot_keys: HotKeys::new(now),
+        slowlog: Slowlog::default(),
+        slow_at: None,
+        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
+        turns,
+        now,
+        mail_at: now,
+        #[cfg(feature = "node")]
+        batch: ParsedRequests::new(),
+    };
+    Ok(Runtime { state, server: Server::new(ring, unread) })
+}
+
+/// A core's ways to its sockets and to its disk.
+fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
+    let (bell, wanted) = (node.ports[id].bell(), node.config.runtime);
+    if wanted != Some(RuntimeKind::Portable) {
+        match cpus::check_kernel().and_then(|()| Ok(DataRing::new(&RING, Arc::clone(bell))?)) {
+            Ok(ring) => return Ok((ring, IoPort::new())),
+            Err(error) if wanted.is_some() => return Err(error),
+            Err(_) if node.is_portable.swap(true, Ordering::Relaxed) => {}
+            Err(reason) => {
+                tracing::warn!(%reason, "using epoll and disk threads, which are slower");
+            }
+        }
+    }
+    node.is_portable.store(true, Ordering::Relaxed);
+    let open =
+        || Ok((DataRing::portable(&RING, Arc::clone(bell))?, IoPort::with_threads(bell.watch()?)));
+    open().map_err(|error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() })
+}
+
+/// The state machine of a core with these stores.
+fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
+    let config = &node.config;
+    let shards = ShardOptions {
+        token_key: node.token_keys.current().clone(),
+        durability: config.durability,
+        value_bytes_max: config.max_value,
+        longest_value: Arc::clone(&node.longest_value),
+        changed: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
+    };
+    let mut core = Core::new(Setup {
+        id,
+        layout: node.layout,
+        stores,
+        shards,
+        waiting_bytes_max: config.waiting_limit,
+        clock: Rc::new(SystemClock),
+        replication: node.replication(),
+    });
+    core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
+    for shard in core.shards.iter_mut() {
+        if config.max_memory.is_some() {
+            shard.set_memory_limit(config.max_memory, config.eviction);
+        }
+        node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
+        if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
+            shard.set_changes(followed.open(shard.index(), bytes));
+        }
+    }
+    core
+}
+
+/// Gives a shard its read index, its order of keys and its listener, as far as the node has them.
+fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
+    let config = &node.config;
+    let is_ordered = config.has_ordered_index && config.storage != "lsm";
+    if config.shared_reads.is_none()
+        && !is_ordered
+        && node.on_removal.is_none()
+        && !node.may_have_near_caches()
+    {
+        return Ok(());
+    }
+    let read_index = config.shared_reads.map(|bytes| {
+        let bytes = bytes.min(config.max_memory.map_or(usize::MAX, |bytes| (bytes / 4) as usize));
+        let index = read_index(bytes / usize::from(node.layout.shard_count));
+        node.index_readers[usize::from(shard.index())].get_or_init(|| index.reader());
+        index
+    });
+    let listener = node.on_removal.clone().map(|listener| -> RemovalListener {
+        Box::new(move |key, cause| {
+            if let Err(error) = closure::catch(Outcome::NotApplied, || listener(key, cause)) {
+                tracing::error!(%error, "the listener for removals has failed");
+            }
+        })
+    });
+    let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
+    if reporting == Reporting::Nothing && node.on_removal.is_some() {
+        return Err(wrong("storage", "`on_removal` needs a backend with `Records::observe`"));
+    }
+    let loaded: Result<(), Box<dyn std::error::Error>> =
+        shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
+    io.stop_driving();
+    loaded.map_err(|error| {
+        OpenError::Storage(format!(
+            "`ordered_index` and `on_removal` have to read all keys: {error}"
+        ))
+    })
+}
+
+fn open_store(
+    index: u16,
+    node: &Node,
+    registry: &Registry,
+    data: Option<&Data>,
+    io: &IoPort,
+) -> Result<Box<dyn Storage>, OpenError> {
+    let count = node.layout.shard_count;
+    let config = &node.config;
+    let token_key = node.token_keys.current().clone();
+    let options = Options {
+        range: ShardRange::new(index, count),
+        token_key,
+        disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
+        memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
+        eviction: config.eviction,
+        tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
+        seed: node.started_wall.as_millis() ^ u64::from(index),
+    };
+    registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))
+}
+
+/// An error with its causes, in one line.
+pub(super) fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text.push_str(": ");
+        text.push_str(&cause.to_string());
+        source = cause.source();
+    }
+    text
+}

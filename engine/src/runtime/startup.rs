@@ -1,0 +1,491 @@
+//! Starts the cores of a node, and stops them in order.
+
+use std::io;
+use std::mem::take;
+use std::os::fd::OwnedFd;
+use std::panic::AssertUnwindSafe;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use event_listener::Event;
+use futures_lite::FutureExt;
+use gridkv_cluster::TokenKey;
+#[cfg(feature = "node")]
+use gridkv_core::scripts::cache::ScriptRegistry;
+use gridkv_core::shard::SMALL_VALUE_BYTES;
+use gridkv_core::shards::Layout;
+use gridkv_net::ring::Doorbell;
+#[cfg(feature = "node")]
+use gridkv_net::transport::Registry as Transports;
+use gridkv_storage::Registry;
+
+use super::build::{build_core, describe};
+use crate::api::changes::Followed;
+use crate::api::closure::OnRemoval;
+use crate::api::handle::Handle;
+use crate::api::loads::Loads;
+use crate::api::local::{Local, Service};
+use crate::backup::snapshot::Snapshots;
+use crate::config::Config;
+#[cfg(feature = "node")]
+use crate::config::rewrite::Changed;
+use crate::error::{OpenError, ShutdownError};
+#[cfg(feature = "node")]
+use crate::peers::events::Events;
+#[cfg(feature = "node")]
+use crate::peers::reports::Reports;
+use crate::runtime::clock::wall_time;
+use crate::runtime::cpus;
+use crate::runtime::data::{Data, random_secret};
+use crate::runtime::executor::{self, Executor, Urgency};
+use crate::runtime::fork::Process;
+use crate::runtime::host::{Host, Hosted};
+use crate::runtime::mailbox::{Mailbox, Message, Port};
+use crate::runtime::node::Node;
+use crate::runtime::routing::PubSub;
+use crate::runtime::shutdown::is_full;
+use crate::runtime::spin;
+use crate::runtime::token_keys::TokenKeys;
+use crate::runtime::{Runtime, event_loop};
+#[cfg(feature = "node")]
+use crate::server::commands::handlers;
+#[cfg(feature = "node")]
+use crate::server::sockets::{SocketFile, Sockets};
+use crate::telemetry::metrics::resident_bytes;
+#[cfg(not(feature = "node"))]
+use crate::without_node::sockets::{SocketFile, Sockets};
+
+/// Time that a core may take to leave its loop after the node has quit. A core checks in each turn.
+const QUIT_LIMIT: Duration = Duration::from_secs(5);
+
+/// Time that a core may then take to close its stores, whose disks may be slow.
+const CLOSE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Interval between two checks whether something has ended.
+pub(super) const LOOK: Duration = Duration::from_millis(1);
+
+/// The code that the embedding service adds to a node.
+#[derive(Default)]
+pub(crate) struct Extensions {
+    pub(crate) registry: Registry,
+    #[cfg(feature = "node")]
+    pub(crate) transports: Transports,
+    pub(crate) services: Vec<Service>,
+    pub(crate) on_removal: Option<OnRemoval>,
+}
+
+pub(crate) struct Threads {
+    pub(crate) node: Arc<Node>,
+    threads: Vec<JoinHandle<()>>,
+    /// The core that runs on a thread of the service, if one does.
+    hosted: Option<usize>,
+    /// Removed when no core listens any more.
+    socket_files: Vec<SocketFile>,
+    /// Dropped last, so that the data directory stays in use while a core runs.
+    data: Option<Arc<Data>>,
+}
+
+/// Descriptors opened by a core's rings, bell and executor, with a margin.
+const DESCRIPTORS_PER_CORE: u64 = 20;
+
+/// Refuses to start cores that would run out of descriptors half way: some of their parts cannot
+/// handle that.
+fn check_descriptors(core_count: usize) -> Result<(), OpenError> {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
+    let needed = core_count as u64 * DESCRIPTORS_PER_CORE;
+    let left = limit.map_or(u64::MAX, |limit| limit.saturating_sub(open));
+    if left < needed { Err(OpenError::Descriptors { needed, left }) } else { Ok(()) }
+}
+
+/// The ports through which the cores are reached, and the mailbox of each core.
+fn ports(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
+    let bells = (0..core_count).map(|_| Doorbell::new());
+    let bells = bells.collect::<Result<Vec<_>, _>>().map_err(|error| core_error(0, &error))?;
+    Ok(bells.into_iter().map(|bell| Port::new(Arc::new(bell))).unzip())
+}
+
+/// The data directory, if the node needs one, and the number of shards.
+fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u16), OpenError> {
+    let shard_count = config
+        .shards
+        .unwrap_or_else(|| u16::try_from(core_count).expect("a mask has fewer processors"));
+    let needs_data = config.is_on_disk() || config.cluster.address.is_some();
+    let data = needs_data.then(|| Data::open(config, shard_count)).transpose()?;
+    let shard_count = data.as_ref().map_or(shard_count, Data::shard_count);
+    Ok((data.map(Arc::new), shard_count))
+}
+
+/// The key for computing tokens: the cluster's, or the data directory's, or a random one.
+fn token_key(of_cluster: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
+    let kept = of_cluster.map(TokenKey::new);
+    let own = || data.map(|data| data.directory().token_key());
+    kept.or_else(own).unwrap_or_else(|| TokenKey::new(random_secret()))
+}
+
+/// Everything that a core's thread starts with.
+pub(crate) struct Seat {
+    pub(crate) id: usize,
+    cpu: usize,
+    pub(crate) node: Arc<Node>,
+    mailbox: Mailbox,
+    listeners: Vec<OwnedFd>,
+    registry: Arc<Registry>,
+    data: Option<Arc<Data>>,
+    services: Arc<[Service]>,
+    started: Sender<Result<(), OpenError>>,
+}
+
+impl Threads {
+    /// Starts a node. All its cores run when this returns, the last one on the present thread if
+    /// `is_host`.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError`]; nothing is left running.
+    pub(crate) fn start(
+        mut config: Config,
+        extensions: Extensions,
+        is_host: bool,
+    ) -> Result<(Self, Option<Hosted>), OpenError> {
+        know_backend(&mut config, &extensions.registry)?;
+        let places = cpus::choose(&config.cores)?;
+        let core_count = places.cpus.len();
+        let (data, shard_count) = open_data(&config, core_count)?;
+        check_descriptors(core_count)?;
+        let (ports, mailboxes) = ports(core_count)?;
+        let started_wall = wall_time();
+        let sockets = Sockets::open(&config, &extensions, data.as_deref(), started_wall)?;
+        let Extensions { registry, services, on_removal, .. } = extensions;
+        let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
+        let node = Arc::new(Node {
+            #[cfg(feature = "node")]
+            changed: Changed::default(),
+            process: Process::current(),
+            followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
+            pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
+            token_keys: TokenKeys::new(token_key(sockets.token_secret(), data.as_deref())),
+            #[cfg(feature = "node")]
+            cluster: sockets.cluster,
+            ports,
+            layout: Layout { shard_count, core_count },
+            places,
+            #[cfg(feature = "node")]
+            client_listeners: sockets.client_listeners,
+            #[cfg(feature = "node")]
+            tls_listener: sockets.tls_listener,
+            started_at: Instant::now(),
+            startup_bytes: AtomicU64::new(0),
+            admin_address: OnceLock::new(),
+            recovered_bytes: AtomicU64::new(0),
+            started_wall,
+            run_id: run_id(),
+            next_client_id: AtomicU64::new(1),
+            longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
+            snapshots: Snapshots::new(data.as_ref(), started_wall, &config)?,
+            #[cfg(feature = "node")]
+            events: Events::default(),
+            #[cfg(feature = "node")]
+            reports: Reports::default(),
+            index_readers: vec![OnceLock::new(); reader_count],
+            on_removal,
+            loads: Loads::default(),
+            keyspaces: Default::default(),
+            core_stops: Event::new(),
+            closed: AtomicBool::new(false),
+            quit: AtomicBool::new(false),
+            is_portable: AtomicBool::new(false),
+            draining: AtomicBool::new(false),
+            shutdown_requested: AtomicBool::new(false),
+            #[cfg(feature = "node")]
+            handlers: handlers::by_place(),
+            #[cfg(feature = "node")]
+            scripts: ScriptRegistry::default(),
+            #[cfg(feature = "node")]
+            users: config.users()?,
+            log: Mutex::new(config.log.clone()),
+            config,
+        });
+        let (hosted, socket_files) = (is_host.then_some(core_count - 1), sockets.files);
+        let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files };
+        let hosted = threads.start_cores(mailboxes, &sockets.listeners, registry, services)?;
+        threads.node.note_startup();
+        Ok((threads, hosted))
+    }
+
+    fn start_cores(
+        &mut self,
+        mailboxes: Vec<Mailbox>,
+        listeners: &[OwnedFd],
+        registry: Registry,
+        services: Vec<Service>,
+    ) -> Result<Option<Hosted>, OpenError> {
+        let (registry, services): (_, Arc<[Service]>) = (Arc::new(registry), services.into());
+        let (started, starts) = crossbeam_channel::unbounded();
+        let mut own_seat = None;
+        for (id, mailbox) in mailboxes.into_iter().enumerate() {
+            let listeners: io::Result<Vec<OwnedFd>> =
+                listeners.iter().map(OwnedFd::try_clone).collect();
+            let seat = Seat {
+                id,
+                cpu: self.node.places.cpus[id],
+                node: Arc::clone(&self.node),
+                mailbox,
+                listeners: listeners.map_err(|error| core_error(id, &error))?,
+                registry: Arc::clone(&registry),
+                data: self.data.clone(),
+                services: Arc::clone(&services),
+                started: started.clone(),
+            };
+            if self.hosted == Some(id) {
+                own_seat = Some(seat);
+                continue;
+            }
+            let thread = std::thread::Builder::new()
+                .name(format!("gridkv-core-{id}"))
+                .spawn(move || run_core(seat))
+                .map_err(|error| core_error(id, &error))?;
+            self.threads.push(thread);
+        }
+        drop(started);
+        let hosted = own_seat.and_then(Hosted::start);
+        let mut results: Vec<_> = starts.iter().collect();
+        if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
+            let reason = "a core panicked".to_owned();
+            results.push(Err(OpenError::Core { core: 0, reason }));
+        }
+        let started: Result<(), OpenError> = results.into_iter().collect();
+        if started.is_err()
+            && let Some(hosted) = &hosted
+        {
+            self.quit();
+            hosted.finish();
+        }
+        started.map(|()| hosted)
+    }
+
+    /// Makes the cores leave their loops.
+    fn quit(&self) {
+        self.node.quit.store(true, Ordering::Release);
+        self.node.ports.iter().for_each(|port| port.bell().ring());
+    }
+
+    /// Stops accepting, sends the clients their replies, and ends the cores.
+    ///
+    /// # Errors
+    ///
+    /// [`ShutdownError`] names the cores that have panicked and those that do not end. The threads
+    /// of the latter are left behind.
+    pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
+        if !self.node.process.is_current() {
+            // The threads, the files of sockets and the directory's lock stay the parent's.
+            std::mem::forget((
+                take(&mut self.threads),
+                take(&mut self.socket_files),
+                self.data.take(),
+            ));
+            std::mem::forget(Arc::clone(&self.node));
+            return Ok(());
+        }
+        self.node.closed.store(true, Ordering::Release);
+        self.drain();
+        let mut panicked = Handle::new(&self.node).stopped_cores();
+        self.quit();
+        let quit_at = Instant::now();
+        let mut hung = Vec::new();
+        let wait_for = |core: usize, has_ended: &dyn Fn() -> bool| {
+            let port = &self.node.ports[core];
+            let limit = || if port.is_closing() { CLOSE_LIMIT } else { QUIT_LIMIT };
+            while !has_ended() && quit_at.elapsed() < limit() {
+                std::thread::sleep(LOOK);
+            }
+            has_ended()
+        };
+        if let Some(core) = self.hosted.take()
+            && !wait_for(core, &|| self.node.ports[core].is_stopped())
+        {
+            tracing::error!(core, "the thread that a core runs on gives it no time");
+            hung.push(core);
+        }
+        for (core, thread) in take(&mut self.threads).into_iter().enumerate() {
+            if !wait_for(core, &|| thread.is_finished()) {
+                tracing::error!(core, "a core does not end: its thread is left behind");
+                hung.push(core);
+            } else if thread.join().is_err() {
+                panicked.push(core);
+            }
+        }
+        if let Some(followed) = &self.node.followed {
+            followed.end();
+        }
+        self.node.snapshots.finish_uploads();
+        if hung.is_empty() {
+            // A snapshot in progress could wait for a core that hangs.
+            self.node.snapshots.finish();
+        }
+        panicked.sort_unstable();
+        panicked.dedup();
+        let is_well = panicked.is_empty() && hung.is_empty();
+        #[cfg(feature = "node")]
+        if let Some(cluster) = &self.node.cluster {
+            cluster.stop_listening();
+            if is_well {
+                cluster.note_settled();
+            }
+        }
+        if is_well { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        if !self.threads.is_empty() || self.hosted.is_some() {
+            // Errors were logged.
+            let _ = self.stop();
+        }
+    }
+}
+
+/// The main function of a core's thread.
+fn run_core(seat: Seat) {
+    let (id, node) = (seat.id, Arc::clone(&seat.node));
+    let cpu = node.config.is_pinned.then_some(seat.cpu);
+    spin::set_core(true);
+    if let Some((executor, core)) = seat.build(cpu, None) {
+        note_end(id, &executor.run(core));
+    }
+    leave(id, &node);
+}
+
+/// Logs how a core has ended, if it has panicked.
+pub(crate) fn note_end(core: usize, ended: &std::thread::Result<()>) {
+    if ended.is_err() {
+        tracing::error!(core, "a core has panicked and is stopped; the others go on");
+    }
+}
+
+impl Seat {
+    /// Builds a core, on its own thread. The returned future runs the core to its end, on the returned executor.
+    /// `None` when the core could not be built, which was reported.
+    pub(crate) fn build(
+        self,
+        cpu: Option<usize>,
+        host: Option<Rc<Host>>,
+    ) -> Option<(Executor, impl Future<Output = std::thread::Result<()>> + 'static)> {
+        let Self { id, node, mailbox, listeners, registry, data, services, started, .. } = self;
+        let core = build_core(id, &node, listeners, &registry, data.as_deref());
+        let built = core.and_then(|core| {
+            let executor = Executor::new(cpu, !core.server.ring.is_portable());
+            Ok((executor.map_err(|error| core_error(id, &error))?, core))
+        });
+        match built {
+            Ok((executor, core)) => {
+                let run = async move {
+                    let (sender, ended) = oneshot::async_channel();
+                    let core = Box::pin(seat_core(core, mailbox, host, node, services, started));
+                    executor::spawn(Urgency::Client, async { drop(sender.send(core.await)) });
+                    ended.await.unwrap_or_else(|error| Err(Box::new(error)))
+                };
+                Some((executor, run))
+            }
+            Err(error) => {
+                let _ = started.send(Err(error));
+                None
+            }
+        }
+    }
+}
+
+/// Starts the tasks of the embedding service on a core.
+fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
+    for service in services {
+        let task = service(Local::new(Handle::of_command(node), runtime.state.shard_access()));
+        let id = runtime.state.id;
+        runtime.state.tasks.spawn_service(async move {
+            if AssertUnwindSafe(task).catch_unwind().await.is_err() {
+                tracing::error!(core = id, "a task of the service has panicked, and is over");
+            }
+        });
+    }
+}
+
+/// Runs a core to its end, and reports how it ended.
+async fn seat_core(
+    mut core: Runtime,
+    mailbox: Mailbox,
+    host: Option<Rc<Host>>,
+    node: Arc<Node>,
+    services: Arc<[Service]>,
+    started: Sender<Result<(), OpenError>>,
+) -> std::thread::Result<()> {
+    let id = core.state.id;
+    let alarms = core.server.ring.activity().and_then(|activity| {
+        let alarms = event_loop::Alarms { activity, bell: node.ports[id].bell().watch()? };
+        if let Some(host) = &host {
+            host.start(core.state.shard_access(), &alarms)?;
+        }
+        Ok(alarms)
+    });
+    let alarms = match alarms {
+        Ok(alarms) => alarms,
+        Err(error) => {
+            let _ = started.send(Err(core_error(id, &error)));
+            return Ok(());
+        }
+    };
+    // The tasks begin when the loop lets them.
+    start_services(&core, &node, &services);
+    let _ = started.send(Ok(()));
+    drop(started);
+    let run = event_loop::run(&mut core, &mailbox, alarms, host);
+    let result = AssertUnwindSafe(run).catch_unwind().await;
+    // Its clients are disconnected before other threads learn that it has stopped.
+    drop(core);
+    result
+}
+
+/// Announces that a core has stopped. Cores with full mailboxes are told again for as long as the
+/// node runs.
+pub(crate) fn leave(id: usize, node: &Node) {
+    node.ports[id].set_stopped();
+    node.core_stops.notify(usize::MAX);
+    let others = node.ports.iter().enumerate().filter(|(other, _)| *other != id);
+    let mut stale_cores: Vec<&Port> = others.map(|(_, port)| port).collect();
+    while !stale_cores.is_empty() && !node.quit.load(Ordering::Acquire) {
+        stale_cores.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
+        if !stale_cores.is_empty() {
+            std::thread::sleep(LOOK);
+        }
+    }
+}
+
+/// Looks up the configured backend.
+fn know_backend(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
+    let retention = registry.retention(&config.storage);
+    config.set_retention(retention.map_err(|error| OpenError::Storage(describe(&error)))?)
+}
+
+fn core_error(core: usize, error: &dyn std::error::Error) -> OpenError {
+    OpenError::Core { core, reason: describe(error) }
+}
+
+/// Forty hexadecimal digits that tell one run from another, like Redis' run id.
+fn run_id() -> String {
+    let mut bytes = [0_u8; 20];
+    // Without randomness from the kernel the id is merely more likely to repeat.
+    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::NONBLOCK);
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+impl Node {
+    /// Records the memory in use once all cores have started.
+    fn note_startup(&self) {
+        let recovered_bytes = self.recovered_bytes.load(Ordering::Relaxed);
+        let startup_bytes = resident_bytes().saturating_sub(recovered_bytes);
+        self.startup_bytes.store(startup_bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,178 @@
+//! The last minutes of a node, for its status page.
+//!
+//! A thread takes a sample every [`STEP`], whether the page is open or not: an operator who opens it because something
+//! has gone wrong wants to see when it began.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use gridkv_core::error::Error;
+use serde::Serialize;
+
+use super::verdicts::Verdicts;
+use crate::api::handle::Handle;
+use crate::peers::status::Status;
+use crate::runtime::clock::wall_time;
+use crate::server::commands::latency::taken;
+use crate::telemetry::metrics::Totals;
+use crate::telemetry::requests::latencies::{Taken, Times};
+
+/// Interval between samples.
+const STEP: Duration = Duration::from_secs(2);
+/// Number of samples after which the other members are asked how they are.
+const REPORT_STEPS: u64 = 3;
+/// Number of samples that are kept: five minutes.
+const SAMPLE_COUNT: usize = 150;
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Sample {
+    /// Its number since the start.
+    number: u64,
+    /// Milliseconds since 1970.
+    at: u64,
+    /// Requests per second: those that read, those that write, and all others.
+    rates: [f64; 3],
+    /// Latencies of the same groups in microseconds, at the 50th, 99th and 99.9th percentile; `None` without requests.
+    latencies: [Option<[f64; 3]>; 3],
+    /// How busy each core was, 0 to 1.
+    busy: Vec<f64>,
+    keys: u64,
+    clients: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+    /// The members by name, with their states.
+    members: Vec<(String, &'static str)>,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    samples: VecDeque<Sample>,
+    next_number: u64,
+    is_over: bool,
+}
+
+/// The samples of the last minutes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct History(Arc<(Mutex<Kept>, Condvar)>);
+
+impl History {
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // A thread that has panicked with the lock has either added its sample or not.
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes samples until [`History::end`].
+    pub(super) fn record(&self, handle: &Handle) {
+        let mut before = block_on(taken(handle)).unwrap_or_default();
+        let mut verdicts = Verdicts::new(Instant::now());
+        while self.pause(STEP) {
+            // A core that has stopped or hangs gives no samples, which the page shows.
+            if let Ok((mut sample, now)) = block_on(look(handle, &before)) {
+                before = now;
+                handle.node().reports.set_times(sample.p99());
+                let mut kept = self.kept();
+                let sample_number = kept.next_number;
+                sample.number = sample_number;
+                kept.next_number += 1;
+                kept.samples.push_back(sample);
+                if kept.samples.len() > SAMPLE_COUNT {
+                    kept.samples.pop_front();
+                }
+                drop(kept);
+                self.0.1.notify_all();
+                let is_due = sample_number.is_multiple_of(REPORT_STEPS);
+                if is_due && handle.is_replicated() {
+                    // Without a cluster yet, there is nobody to ask.
+                    let _ = block_on(handle.ask_others());
+                }
+            }
+            if let Ok(health) = block_on(handle.health()) {
+                verdicts.look(&handle.node().events, Instant::now(), &health);
+            }
+        }
+    }
+
+    /// Waits for `time`. Returns `false` once the history has ended.
+    fn pause(&self, time: Duration) -> bool {
+        let waited = self.0.1.wait_timeout_while(self.kept(), time, |kept| !kept.is_over);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+    }
+
+    /// The samples from `number` on, as soon as there are some or a while has passed; `None` once the
+    /// history has ended.
+    pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
+        let is_none = |kept: &mut Kept| !kept.is_over && kept.next_number <= number;
+        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * STEP, is_none);
+        let (kept, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let new = kept.samples.iter().filter(|sample| sample.number >= number);
+        (!kept.is_over).then(|| new.cloned().collect())
+    }
+
+    pub(super) fn end(&self) {
+        self.kept().is_over = true;
+        self.0.1.notify_all();
+    }
+}
+
+impl Sample {
+    /// The number of the next sample.
+    pub(super) const fn next(&self) -> u64 {
+        self.number + 1
+    }
+
+    /// The 99th percentile of the times of reads and writes, in microseconds; 0 if there were none.
+    fn p99(&self) -> [u32; 2] {
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
+        [0, 1].map(|at| self.latencies[at].map_or(0, |it| it[1].ceil() as u32))
+    }
+}
+
+/// Takes a sample. `before` holds the requests up to the last one.
+async fn look(handle: &Handle, before: &Taken) -> Result<(Sample, Taken), Error> {
+    let (now, totals) = (taken(handle).await?, Totals::collect(handle).await?);
+    let mut rates = [0.0; 3];
+    let mut latencies = [None; 3];
+    for (at, ((_, now), (_, before))) in now.families().iter().zip(before.families()).enumerate() {
+        let since = since(now, &before);
+        rates[at] = count(&since) / STEP.as_secs_f64();
+        latencies[at] = (!since.histogram.is_empty()).then(|| quantiles(&since));
+    }
+    let members = match handle.is_replicated() {
+        true => Status::collect(handle).await?.members,
+        false => Vec::new(),
+    };
+    let sample = Sample {
+        number: 0,
+        at: wall_time().as_millis(),
+        rates,
+        latencies,
+        busy: totals.cores.iter().map(|core| core.per_second.busy.min(1.0)).collect(),
+        keys: totals.all.store.key_count,
+        clients: totals.all.client_count,
+        memory_bytes: totals.used_bytes(),
+        disk_bytes: totals.all.log.map_or(0, |log| log.disk_bytes),
+        members: members.into_iter().map(|it| (it.id, it.state)).collect(),
+    };
+    Ok((sample, now))
+}
+
+/// The difference between two samples; all of `now` if the counters were reset in between.
+fn since(now: &Times, before: &Times) -> Times {
+    let mut since = now.clone();
+    if since.histogram.subtract(&before.histogram).is_err() {
+        since = now.clone();
+    }
+    since
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a rate needs no more digits")]
+fn count(times: &Times) -> f64 {
+    times.histogram.len() as f64
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a time needs no more digits")]
+fn quantiles(times: &Times) -> [f64; 3] {
+    [0.5, 0.99, 0.999].map(|it| times.histogram.value_at_quantile(it) as f64 / 1_000.0)
+}

@@ -1,0 +1,98 @@
+//! The status page, and its events: server-sent events (WHATWG HTML, section 9.2), one for each sample of the node.
+
+use std::io::{self, Write};
+
+use futures_lite::future::block_on;
+use gridkv_core::error::Error;
+use serde::Serialize;
+
+use super::history::{History, Sample};
+use super::overview::Overview;
+use crate::api::handle::Handle;
+use crate::runtime::Runtime;
+use crate::server::commands::key_reports::{big_keys, hot_keys};
+use crate::telemetry::requests::redaction::name_and_keys;
+use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
+
+/// The page, with its style and its script, so that nothing else is fetched.
+pub(super) fn page() -> String {
+    include_str!("page.html")
+        .replace("/* style */", include_str!("page.css"))
+        .replace("/* script */", include_str!("page.js"))
+}
+
+/// Number of slow requests and keys that are shown.
+const ROW_COUNT: usize = 10;
+
+/// One event of the page's stream: the present state, and the new samples.
+#[derive(Serialize)]
+struct Event {
+    overview: Overview,
+    /// The samples that the page does not have yet.
+    samples: Vec<Sample>,
+    slow: Vec<Slow>,
+    hot: Vec<(String, f64)>,
+    big: Vec<(String, usize)>,
+    config: String,
+}
+
+#[derive(Serialize)]
+struct Slow {
+    /// Milliseconds since 1970.
+    at: u64,
+    micros: u64,
+    words: Vec<String>,
+    client: String,
+}
+
+/// Sends events until the page is closed or the node stops.
+pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -> io::Result<()> {
+    out.write_all(
+        b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nCache-Control: no-store\r\n\
+          Connection: close\r\n\r\n",
+    )?;
+    let mut next = 0;
+    // The first sample may take some time.
+    let mut samples = history.since(0).unwrap_or_default();
+    loop {
+        next = samples.last().map_or(next, Sample::next);
+        let Ok(event) = block_on(event(handle, samples)) else { return Ok(()) };
+        let text = serde_json::to_string(&event)?;
+        out.write_all(format!("data: {text}\n\n").as_bytes())?;
+        out.flush()?;
+        let Some(new) = history.since(next) else { return Ok(()) };
+        samples = new;
+    }
+}
+
+async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
+    let overview = Overview::collect(handle).await?;
+    let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let slow = |runtime: &mut Runtime| {
+        let entries = runtime.state.slowlog.entries(LogKind::Slow);
+        entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
+    };
+    let mut slow: Vec<SlowEntry> = handle.on_all_cores(slow).await?.into_iter().flatten().collect();
+    slow.sort_by_key(|entry| std::cmp::Reverse(entry.at));
+    slow.truncate(ROW_COUNT);
+    let slow = slow.into_iter().map(|entry| Slow {
+        at: entry.at.as_millis(),
+        micros: entry.amount,
+        words: name_and_keys(&entry.arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
+            .into_iter()
+            .map(shown)
+            .collect(),
+        client: entry.client_address,
+    });
+    let hot = hot_keys(handle, ROW_COUNT).await?;
+    let big = big_keys(handle, ROW_COUNT).await?;
+    let config = |runtime: &mut Runtime| runtime.state.settings.to_string();
+    Ok(Event {
+        overview,
+        samples,
+        slow: slow.collect(),
+        hot: hot.into_iter().map(|it| (shown(&it.key), it.per_second)).collect(),
+        big: big.into_iter().map(|(key, bytes)| (shown(&key), bytes)).collect(),
+        config: handle.on_core(0, config).await?,
+    })
+}

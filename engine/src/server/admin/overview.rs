@@ -1,0 +1,108 @@
+//! An overview of a node in one object, for `gridkv status` and the status page.
+
+use gridkv_cluster::wire::call::Report;
+use gridkv_core::error::Error;
+use serde::Serialize;
+
+use crate::api::handle::Handle;
+use crate::peers::events::Event;
+use crate::peers::status::Status;
+use crate::runtime::Runtime;
+use crate::telemetry::metrics::Totals;
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Overview {
+    /// `ok`, `degraded` or `down`.
+    verdict: &'static str,
+    /// The reasons why it is not `ok`.
+    reasons: Vec<String>,
+    version: &'static str,
+    uptime_seconds: u64,
+    storage: String,
+    live_keys: u64,
+    clients: u64,
+    /// Memory that the node accounts for, and the limit for records.
+    memory_bytes: u64,
+    memory_limit: Option<u64>,
+    /// Bytes of the files of the logs, and the bytes of live records in them; `None` without logs.
+    disk_bytes: Option<u64>,
+    disk_live_bytes: Option<u64>,
+    commands_per_second: f64,
+    input_bytes_per_second: f64,
+    output_bytes_per_second: f64,
+    cores: usize,
+    /// Number of busy cores, on average.
+    busy_cores: f64,
+    /// What all members do together; `None` for a node without a cluster.
+    together: Option<Together>,
+    /// The latest events, the last one first.
+    events: Vec<Event>,
+    #[serde(flatten)]
+    pub(crate) status: Status,
+}
+
+/// What the members of a cluster do together, as far as they have told this node.
+#[derive(Clone, Debug, Serialize)]
+struct Together {
+    commands_per_second: u64,
+    /// The 99th percentile of the times of reads and of writes at the slowest member, in microseconds; 0 if there were
+    /// none.
+    p99_us: [u32; 2],
+    /// The least free space on the disk of a member, in bytes.
+    free_bytes: Option<u64>,
+    /// Copies of the key that has the fewest, and how many it should have.
+    copies: Option<(usize, usize)>,
+}
+
+impl Together {
+    async fn collect(handle: &Handle, status: &Status) -> Result<Self, Error> {
+        let others = handle.node().reports.latest().into_iter().map(|(_, report)| report);
+        let all: Vec<Report> = others.chain([handle.report().await?]).collect();
+        let slowest = |at: usize| all.iter().map(|it| it.times[at]).max().unwrap_or(0);
+        let quorums = handle.node().config.cluster.quorums();
+        let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
+        Ok(Self {
+            commands_per_second: all.iter().map(|it| it.per_second).sum(),
+            p99_us: [0, 1].map(slowest),
+            free_bytes: all.iter().filter_map(|it| it.free_bytes).min(),
+            copies: copies.map(|it| (it.least, it.wanted)),
+        })
+    }
+}
+
+impl Overview {
+    /// Collects the overview from all cores.
+    pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
+        let health = handle.health().await?;
+        let status = Status::collect(handle).await?;
+        let totals = Totals::collect(handle).await?;
+        let memory_limit = |runtime: &mut Runtime| runtime.state.settings.max_memory;
+        let memory_limit = handle.on_core(0, memory_limit).await?;
+        let together = match handle.is_replicated() {
+            true => Some(Together::collect(handle, &status).await?),
+            false => None,
+        };
+        let (all, node) = (&totals.all, handle.node());
+        Ok(Self {
+            verdict: health.verdict().name(),
+            reasons: health.reasons().to_vec(),
+            version: env!("CARGO_PKG_VERSION"),
+            uptime_seconds: node.started_at.elapsed().as_secs(),
+            storage: node.config.storage.clone(),
+            live_keys: all.store.key_count,
+            clients: all.client_count,
+            memory_bytes: totals.used_bytes(),
+            memory_limit,
+            disk_bytes: all.log.map(|log| log.disk_bytes),
+            disk_live_bytes: all.log.map(|log| log.live_bytes),
+            commands_per_second: all.per_second.commands,
+            input_bytes_per_second: all.per_second.input_bytes,
+            output_bytes_per_second: all.per_second.output_bytes,
+            cores: totals.cores.len(),
+            busy_cores: all.per_second.busy,
+            together,
+            events: node.events.latest(),
+            status,
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! The verdict on a node over time: it is told whenever it changes, and when there is another reason for it.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use crate::api::health::{Health, HealthVerdict};
+use crate::peers::events::Events;
+
+/// What was told last.
+pub(super) struct Verdicts {
+    verdict: HealthVerdict,
+    /// The kinds of the reasons that were told since the verdict was `ok`.
+    kinds: BTreeSet<String>,
+    since: Instant,
+}
+
+impl Verdicts {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { verdict: HealthVerdict::Ok, kinds: BTreeSet::new(), since: now }
+    }
+
+    pub(super) fn look(&mut self, events: &Events, now: Instant, health: &Health) {
+        let verdict = health.verdict();
+        let before = std::mem::replace(&mut self.verdict, verdict);
+        if verdict == HealthVerdict::Ok {
+            if before != HealthVerdict::Ok {
+                let took = Duration::from_secs(now.saturating_duration_since(self.since).as_secs());
+                events.note(format!("OK again after {}", humantime::format_duration(took)));
+            }
+            self.kinds.clear();
+            return;
+        }
+        if before == HealthVerdict::Ok {
+            self.since = now;
+        }
+        let count = self.kinds.len();
+        self.kinds.extend(health.reasons().iter().map(|reason| kind_of(reason)));
+        if verdict != before || self.kinds.len() > count {
+            events.warn(health.to_string());
+        }
+    }
+}
+
+/// A reason without its numbers, which change all the time, and without how long it has been so.
+fn kind_of(reason: &str) -> String {
+    let (reason, _) = reason.split_once(" for ").unwrap_or((reason, ""));
+    reason.chars().filter(|it| !it.is_ascii_digit()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verdicts_and_reasons_are_logged_once() {
+        let (events, start) = (Events::default(), Instant::now());
+        let mut verdicts = Verdicts::new(start);
+        let down = |reasons: &[&str]| Health {
+            unready: reasons.iter().map(|it| (*it).to_owned()).collect(),
+            ..Health::default()
+        };
+        let seconds = |count| start + Duration::from_secs(count);
+        verdicts.look(&events, start, &Health::default());
+        verdicts.look(&events, seconds(2), &down(&["too few replicas of 9 slots"]));
+        verdicts.look(&events, seconds(4), &down(&["too few replicas of 8 slots"]));
+        let both = down(&["too few replicas of 7 slots", "c dead for 1s"]);
+        verdicts.look(&events, seconds(6), &both);
+        let later = down(&["too few replicas of 7 slots", "c dead for 1m 2s"]);
+        verdicts.look(&events, seconds(8), &later);
+        verdicts.look(&events, seconds(9), &Health::default());
+        verdicts.look(&events, seconds(11), &Health::default());
+        let told = events.latest();
+        let told: Vec<&str> = told.iter().rev().map(|event| event.text()).collect();
+        let expected = [
+            "DOWN: too few replicas of 9 slots",
+            "DOWN: too few replicas of 7 slots; c dead for 1s",
+            "OK again after 7s",
+        ];
+        assert_eq!(told, expected);
+    }
+}

@@ -1,0 +1,13 @@
+//! Counters and recorders that each core keeps, and their export as metrics and traces.
+
+pub(crate) mod counters;
+pub(crate) mod error_counts;
+pub(crate) mod hot_keys;
+pub(crate) mod metrics;
+#[cfg(feature = "otlp")]
+pub(crate) mod otlp;
+pub(crate) mod rates;
+pub(crate) mod requests;
+pub(crate) mod spikes;
+pub(crate) mod turns;
+pub(crate) mod waits;

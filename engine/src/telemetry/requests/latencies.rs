@@ -1,0 +1,352 @@
+//! The time that requests take, by command: from the turn in which they were read to the one in which their replies
+//! have left.
+//!
+//! # What is timed
+//!
+//! A reply leaves at the end of a turn, whenever in that turn it was written. So requests that are answered in the turn
+//! that has read them are only counted, and share the time of that turn: this costs two additions per request, and one
+//! entry per command and turn. A request whose reply comes later (from another core, a disk, other nodes, a task, or
+//! once a log is durable) is timed on its own.
+//!
+//! The time that a request spends in a socket while the core is busy is not included; [`turns`](crate::telemetry::turns) has it.
+
+use std::time::{Duration, Instant};
+
+use gridkv_core::commands::table::{all, place_of};
+use gridkv_core::commands::{Command, Flag, Run};
+use hdrhistogram::Histogram;
+use smallvec::SmallVec;
+
+/// Times are recorded with two digits, from a microsecond to a hundred seconds.
+const NANOS_MIN: u64 = 1_000;
+const NANOS_MAX: u64 = 100_000_000_000;
+const DIGITS: u8 = 2;
+
+/// Number of bytes of a key that are kept for the slow log while its request waits.
+const KEY_BYTES_KEPT: usize = 32;
+
+/// Sizes are counted by their number of bits.
+const SIZE_COUNT: usize = 33;
+
+/// A request without a reply yet.
+#[derive(Clone, Debug)]
+pub(crate) struct Begun {
+    /// `None` for all but the first part of a request that was divided.
+    pub(crate) command: Option<&'static Command>,
+    pub(crate) at: Instant,
+    key: SmallVec<[u8; KEY_BYTES_KEPT]>,
+    key_len: usize,
+}
+
+impl Begun {
+    /// The key, if it was kept as a whole.
+    pub(crate) fn whole_key(&self) -> Option<&[u8]> {
+        (self.key_len > 0 && self.key_len == self.key.len()).then_some(&self.key[..])
+    }
+
+    /// The key as the slow log shows it.
+    pub(crate) fn key(&self) -> Vec<u8> {
+        let mut key = self.key.to_vec();
+        if self.key_len > key.len() {
+            let more = self.key_len - key.len();
+            key.extend_from_slice(format!("... ({more} more bytes)").as_bytes());
+        }
+        key
+    }
+}
+
+/// Requests whose replies are written, but wait for a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HeldRequests {
+    /// The place of their command in the table.
+    place: Option<usize>,
+    /// The start of the turn that has read them.
+    pub(crate) at: Instant,
+}
+
+/// The figures of one command, on one core or on several.
+#[derive(Clone, Debug)]
+pub(crate) struct Times {
+    /// Times, in nanoseconds.
+    pub(crate) histogram: Histogram<u64>,
+    pub(crate) nanos: u64,
+    /// Requests that were answered with an error at once.
+    pub(crate) failed_count: u64,
+}
+
+impl Times {
+    fn new() -> Self {
+        let histogram = Histogram::new_with_bounds(NANOS_MIN, NANOS_MAX, DIGITS);
+        Self { histogram: histogram.expect("the bounds are in order"), nanos: 0, failed_count: 0 }
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.histogram.add(&other.histogram).expect("histograms share their bounds");
+        self.nanos += other.nanos;
+        self.failed_count += other.failed_count;
+    }
+
+    fn record(&mut self, took: Duration, count: u64) {
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        self.histogram.saturating_record_n(nanos, count);
+        self.nanos = self.nanos.saturating_add(nanos.saturating_mul(count));
+    }
+}
+
+/// The numbers of requests or replies by size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    /// Entry `n` counts sizes below `2^n` bytes that are at least half of that.
+    pub(crate) counts: [u64; SIZE_COUNT],
+    pub(crate) bytes: u64,
+}
+
+impl Default for Sizes {
+    fn default() -> Self {
+        Self { counts: [0; SIZE_COUNT], bytes: 0 }
+    }
+}
+
+impl Sizes {
+    #[inline]
+    fn record(&mut self, bytes: usize) {
+        let bits = (usize::BITS - bytes.leading_zeros()) as usize;
+        self.counts[bits.min(SIZE_COUNT - 1)] += 1;
+        self.bytes += bytes as u64;
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.counts.iter_mut().zip(&other.counts).for_each(|(own, others)| *own += others);
+        self.bytes += other.bytes;
+    }
+}
+
+/// The figures of all commands, on one core or on several.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Taken {
+    /// By the place of the command in the table; `None` for commands without requests.
+    commands: Vec<Option<Box<Times>>>,
+    pub(crate) requests: Sizes,
+    pub(crate) replies: Sizes,
+}
+
+impl Taken {
+    /// Adds the figures of another core.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.commands.resize(all().len(), None);
+        for (own, others) in self.commands.iter_mut().zip(&other.commands) {
+            match (own.as_deref_mut(), others) {
+                (Some(own), Some(others)) => own.add(others),
+                (None, Some(others)) => *own = Some(others.clone()),
+                (_, None) => {}
+            }
+        }
+        self.requests.add(&other.requests);
+        self.replies.add(&other.replies);
+    }
+
+    /// The commands that had requests, in the order of their names.
+    pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &Times)> {
+        let known = self.commands.iter().enumerate();
+        known.filter_map(|(place, times)| Some((&all()[place], times.as_deref()?)))
+    }
+
+    /// The sums for commands that read, commands that write, and all others.
+    pub(crate) fn families(&self) -> [(&'static str, Times); 3] {
+        let mut families = ["read", "write", "other"].map(|name| (name, Times::new()));
+        for (command, times) in self.commands() {
+            let family = match command {
+                _ if command.has(Flag::ReadOnly) => 0,
+                _ if command.has(Flag::Write) => 1,
+                _ => 2,
+            };
+            families[family].1.add(times);
+        }
+        families
+    }
+}
+
+/// The figures about a core's requests.
+pub(crate) struct Latencies {
+    taken: Taken,
+    /// The start of the present turn.
+    now: Instant,
+    /// The current request, until it is known that its reply comes later.
+    begun: Option<&'static Command>,
+    /// Requests that are answered in this turn: their number by command, and the commands with any.
+    counts: Vec<u32>,
+    counted: Vec<usize>,
+    /// Earlier requests whose replies leave in this turn: the command, the start, and their number.
+    late: Vec<(usize, Instant, u32)>,
+}
+
+impl Latencies {
+    pub(crate) fn new(now: Instant) -> Self {
+        let taken = Taken { commands: vec![None; all().len()], ..Taken::default() };
+        let counts = vec![0; all().len()];
+        Self { taken, now, begun: None, counts, counted: Vec::new(), late: Vec::new() }
+    }
+
+    pub(crate) fn begin_turn(&mut self, now: Instant) {
+        self.now = now;
+    }
+
+    /// Called when a request begins.
+    #[inline]
+    pub(crate) fn begin(&mut self, command: &'static Command) {
+        self.begun = Some(command);
+    }
+
+    /// Called when the current request has run and `reply_bytes` of its reply are written.
+    #[inline]
+    pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
+        self.taken.requests.record(request_bytes);
+        let Some(command) = self.begun.take() else { return };
+        self.taken.replies.record(reply_bytes);
+        let place = place_of(command);
+        let count = &mut self.counts[place];
+        if *count == 0 {
+            self.counted.push(place);
+        }
+        *count += 1;
+        if has_failed {
+            self.times(place).failed_count += 1;
+        }
+    }
+
+    /// Called when the reply to the current request is written, but held for a log.
+    #[inline]
+    pub(crate) fn held(&mut self) -> HeldRequests {
+        HeldRequests { place: self.begun.take().map(place_of), at: self.now }
+    }
+
+    /// Called when the reply to the current request comes later. `words` are those of the request, or of one part
+    /// of it.
+    pub(crate) fn later(&mut self, words: &[&[u8]]) -> Begun {
+        let command = self.begun.take();
+        // Without keys, a word may be anything.
+        let shown = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
+        let place = |it: &Command| match it.run {
+            Run::Each(_) => 0,
+            // After the words of the name.
+            _ => it.keys.first.max(1 + it.name.matches('|').count()),
+        };
+        let key = shown.and_then(|it| words.get(place(it)));
+        let key = key.copied().unwrap_or_default();
+        let kept = SmallVec::from_slice(&key[..key.len().min(KEY_BYTES_KEPT)]);
+        Begun { command, at: self.now, key: kept, key_len: key.len() }
+    }
+
+    /// Called when held replies leave at the end of this turn.
+    pub(crate) fn leave(&mut self, held: HeldRequests, count: u32) {
+        if let Some(place) = held.place {
+            self.late.push((place, held.at, count));
+        }
+    }
+
+    /// Called when a reply that has come later is complete.
+    pub(crate) fn complete(&mut self, begun: &Begun, reply_bytes: usize) {
+        if let Some(command) = begun.command {
+            self.taken.replies.record(reply_bytes);
+            self.late.push((place_of(command), begun.at, 1));
+        }
+    }
+
+    /// Called when the replies of this turn have left.
+    pub(crate) fn end_turn(&mut self, now: Instant) {
+        while let Some(place) = self.counted.pop() {
+            let count = std::mem::take(&mut self.counts[place]);
+            let took = now.saturating_duration_since(self.now);
+            self.times(place).record(took, u64::from(count));
+        }
+        while let Some((place, begun_at, count)) = self.late.pop() {
+            let took = now.saturating_duration_since(begun_at);
+            self.times(place).record(took, u64::from(count));
+        }
+    }
+
+    fn times(&mut self, place: usize) -> &mut Times {
+        let times = &mut self.taken.commands[place];
+        times.get_or_insert_with(|| Box::new(Times::new()))
+    }
+
+    pub(crate) fn taken(&self) -> &Taken {
+        &self.taken
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.taken = Self::new(self.now).taken;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use gridkv_core::commands::table::command_of;
+
+    const MILLI: Duration = Duration::from_millis(1);
+
+    fn command(name: &str) -> &'static Command {
+        command_of(name.as_bytes(), || None).unwrap()
+    }
+
+    /// The number of requests of a command that took between half and double that time.
+    fn count(latencies: &Latencies, name: &str, took: Duration) -> u64 {
+        let mut known = latencies.taken().commands();
+        let Some((_, times)) = known.find(|(command, _)| command.name == name) else { return 0 };
+        let nanos = u64::try_from(took.as_nanos()).unwrap();
+        times.histogram.count_between(nanos / 2, nanos * 2)
+    }
+
+    /// What is answered in a turn has taken as long as the turn.
+    #[test]
+    fn immediate_answer_takes_its_turns_time() {
+        let start = Instant::now();
+        let mut latencies = Latencies::new(start);
+        for _ in 0..3 {
+            latencies.begin(command("get"));
+            latencies.end(30, 10, false);
+        }
+        latencies.begin(command("set"));
+        latencies.end(100, 5, true);
+        latencies.end_turn(start + MILLI);
+        assert_eq!(count(&latencies, "get", MILLI), 3);
+        assert_eq!(count(&latencies, "set", MILLI), 1);
+        let taken = latencies.taken();
+        assert_eq!((taken.requests.bytes, taken.replies.bytes), (190, 35));
+        assert_eq!((taken.requests.counts[5], taken.requests.counts[7]), (3, 1));
+        let [reads, writes, _] = taken.families();
+        assert_eq!((reads.1.histogram.len(), writes.1.failed_count), (3, 1));
+    }
+
+    /// What is answered later has taken as long as it waited and counts once.
+    #[test]
+    fn deferred_answer_counts_its_wait_once() {
+        let start = Instant::now();
+        let mut latencies = Latencies::new(start);
+        latencies.begin(command("mget"));
+        let first = latencies.later(&[b"key"]);
+        let second = latencies.later(&[b"other"]);
+        latencies.end(30, 4, false);
+        latencies.end_turn(start + MILLI);
+        assert_eq!(count(&latencies, "mget", MILLI), 0);
+        latencies.begin_turn(start + 50 * MILLI);
+        latencies.complete(&first, 7);
+        latencies.complete(&second, 7);
+        latencies.end_turn(start + 51 * MILLI);
+        assert_eq!(count(&latencies, "mget", 51 * MILLI), 1);
+        assert_eq!(latencies.taken().commands().count(), 1);
+    }
+
+    /// A long key is kept in part and a password not at all.
+    #[test]
+    fn long_keys_are_cut_and_passwords_dropped() {
+        let mut latencies = Latencies::new(Instant::now());
+        latencies.begin(command("get"));
+        let key = [b'k'; 100];
+        let shown = latencies.later(&[b"GET", &key]).key();
+        assert!(shown.starts_with(&key[..KEY_BYTES_KEPT]) && shown.ends_with(b"(68 more bytes)"));
+        latencies.begin(command("auth"));
+        assert_eq!(latencies.later(&[b"AUTH", b"secret"]).key(), b"");
+    }
+}
