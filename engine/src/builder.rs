@@ -1,23 +1,28 @@
 //! The options with which an engine is opened.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use gridkv_cluster::topology::endpoint::Endpoint;
-#[cfg(feature = "node")]
-use gridkv_net::transport::Transport;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Backend, Durability, Eviction, RemovalCause};
 
+use crate::api::engine::Engine;
+use crate::api::local::Local;
+use crate::api::local_core::LocalCore;
+use crate::config::{Config, ConfigError, Cores, Idle};
+use crate::error::OpenError;
+#[cfg(not(feature = "node"))]
+use crate::runtime::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
 use crate::runtime::startup::{Extensions, Threads};
-use crate::{Config, ConfigError, Cores, Engine, Idle, Local, LocalCore, OpenError};
+#[cfg(feature = "node")]
+use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
 #[cfg(doc)]
 use crate::{Handle, SetOptions};
 
 /// Options for opening an engine.
 pub struct Builder {
-    config: Config,
+    pub(crate) config: Config,
+    pub(crate) plugin: NodePlugin,
     extensions: Extensions,
 }
 
@@ -29,7 +34,20 @@ impl std::fmt::Debug for Builder {
 
 impl Default for Builder {
     fn default() -> Self {
-        Self { config: Config::embedded(), extensions: Extensions::default() }
+        Self {
+            config: Config::embedded(),
+            plugin: NodePlugin::default(),
+            extensions: Extensions::default(),
+        }
+    }
+}
+
+impl Engine {
+    /// Options for an engine without listeners, with one core that is not pinned, and with its
+    /// files in `./gridkv-data` ([`Builder::data`]).
+    #[must_use]
+    pub fn builder() -> Builder {
+        Builder::default()
     }
 }
 
@@ -172,57 +190,6 @@ impl Builder {
         self
     }
 
-    /// Makes the engine a node of a cluster, where other nodes reach it at this address. The first node forms the
-    /// cluster; the others [`join`](Builder::join) it. [`Handle::wait_ready`] returns when the node serves.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn cluster(mut self, address: SocketAddr) -> Self {
-        self.config.cluster.address = Some(address);
-        self
-    }
-
-    /// Joins the cluster of one of these nodes.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn join(mut self, nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
-        let endpoint = |it: SocketAddr| Endpoint { host: it.ip().to_string(), port: it.port() };
-        self.config.cluster.join = nodes.into_iter().map(endpoint).collect();
-        self
-    }
-
-    /// Keeps this many copies of each key, 1 to 16, in a cluster that this node forms; by default three.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn replicas(mut self, count: u8) -> Self {
-        self.config.cluster.replica_count = count;
-        self
-    }
-
-    /// Names this node in its cluster.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn node_id(mut self, name: &str) -> Self {
-        name.clone_into(&mut self.config.cluster.node_name);
-        self
-    }
-
-    /// Sets whether nodes prove to each other who they are.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn cluster_security(mut self, security: crate::ClusterSecurity) -> Self {
-        self.config.cluster.security = security;
-        self
-    }
-
-    /// Serves Redis clients at this address; port 0 chooses a free one. The option `listen` takes several, and
-    /// paths of Unix-domain sockets: see [`Builder::set`].
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn listen(mut self, address: SocketAddr) -> Self {
-        self.config.listen = vec![address.into()];
-        self
-    }
-
     /// Sets an option by its name in the configuration file.
     ///
     /// # Errors
@@ -238,14 +205,6 @@ impl Builder {
     #[must_use]
     pub fn register_backend(mut self, name: &str, backend: Backend) -> Self {
         self.extensions.registry.register(name, backend);
-        self
-    }
-
-    /// Adds a transport between nodes, or replaces the one with this name. The option `transport` chooses it.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn register_transport(mut self, name: &str, transport: Transport) -> Self {
-        self.extensions.transports.register(name, transport);
         self
     }
 
@@ -268,7 +227,12 @@ impl Builder {
     /// [`OpenError`], with a remedy for each case; nothing is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
-        let (threads, _) = Threads::start(self.config, self.extensions, false)?;
+        let (threads, _) = Threads::start::<CoreDriver>(
+            self.config,
+            Box::new(self.plugin),
+            self.extensions,
+            false,
+        )?;
         let mut engine = Engine { admin: None, threads };
         engine.start_admin(admin)?;
         Ok(engine)
@@ -285,7 +249,12 @@ impl Builder {
     /// When the thread runs an executor of `glommio`.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
-        let (threads, hosted) = Threads::start(self.config, self.extensions, true)?;
+        let (threads, hosted) = Threads::start::<CoreDriver>(
+            self.config,
+            Box::new(self.plugin),
+            self.extensions,
+            true,
+        )?;
         let engine = Engine { admin: None, threads };
         let mut core = LocalCore::new(engine, hosted.expect("the hosted core has started"));
         core.engine_mut().start_admin(admin)?;

@@ -75,7 +75,6 @@
 //! or its core stops.
 
 #![deny(unsafe_code)]
-#![cfg_attr(not(feature = "node"), allow(unused, reason = "clients and clusters use these"))]
 
 mod api;
 mod backup;
@@ -94,17 +93,6 @@ pub use gridkv_core::rdb;
 mod runtime;
 #[cfg(feature = "node")]
 mod server;
-#[cfg(not(feature = "node"))]
-mod without_node;
-
-use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
-
-use crate::runtime::startup::Threads;
-#[cfg(feature = "node")]
-use crate::server::admin::Admin;
-#[cfg(not(feature = "node"))]
-use crate::without_node::{Admin, server};
 
 pub use gridkv_cluster::replication::Level as Consistency;
 pub use gridkv_cluster::replication::Why as NotAppliedReason;
@@ -124,6 +112,7 @@ pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause
 pub use crate::api::batch::{Batch, BatchResult};
 pub use crate::api::blocking::Blocking;
 pub use crate::api::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
+pub use crate::api::engine::Engine;
 pub use crate::api::handle::Handle;
 pub use crate::api::handle::hashes::HashHandle;
 pub use crate::api::handle::once::Once;
@@ -158,150 +147,3 @@ pub use gridkv_core::shard::{
     Update, Versioned,
 };
 pub use gridkv_core::walk::Cursor;
-
-/// An open store with its cores' threads. One process may open any number of them.
-///
-/// Dropping it shuts it down, like [`Engine::shutdown`].
-pub struct Engine {
-    admin: Option<Admin>,
-    threads: Threads,
-}
-
-impl std::fmt::Debug for Engine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Engine").field("cores", &self.core_count()).finish_non_exhaustive()
-    }
-}
-
-impl Drop for Engine {
-    fn drop(&mut self) {
-        self.stop_admin();
-    }
-}
-
-impl Engine {
-    /// Ends the admin port before the cores, so that it asks none that has ended.
-    fn stop_admin(&mut self) {
-        let admin = self.admin.take();
-        if !self.threads.node.process.is_current() {
-            std::mem::forget(admin);
-        }
-    }
-
-    fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
-        let admin = address.map(|address| Admin::start(address, self.handle())).transpose()?;
-        self.admin = admin;
-        if let Some(address) = self.admin.as_ref().and_then(Admin::address) {
-            self.handle().node().admin_address.get_or_init(|| address);
-        }
-        Ok(())
-    }
-
-    /// Options for an engine without listeners, with one core that is not pinned, and with its
-    /// files in `./gridkv-data` ([`Builder::data`]).
-    #[must_use]
-    pub fn builder() -> Builder {
-        Builder::default()
-    }
-
-    /// A handle to the store, for any thread and any executor.
-    #[must_use]
-    pub fn handle(&self) -> Handle {
-        Handle::new(&self.threads.node)
-    }
-
-    /// The number of cores.
-    #[must_use]
-    pub fn core_count(&self) -> usize {
-        self.threads.node.layout.core_count
-    }
-
-    /// How the cores reach sockets and disks: [`RuntimeKind::Portable`] if any of them does without io_uring.
-    #[must_use]
-    pub fn runtime(&self) -> RuntimeKind {
-        let is_portable = self.threads.node.is_portable.load(Ordering::Relaxed);
-        if is_portable { RuntimeKind::Portable } else { RuntimeKind::IoUring }
-    }
-
-    /// The processor of each core. Without [`pinned`](Builder::pinned), the processors that were free for them.
-    #[must_use]
-    pub fn cpus(&self) -> &[usize] {
-        &self.threads.node.places.cpus
-    }
-
-    /// The first address and port for Redis clients, with the port that was chosen if 0 was asked for.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn listen_address(&self) -> Option<SocketAddr> {
-        self.threads.node.tcp_address()
-    }
-
-    /// All addresses for Redis clients that use no TLS.
-    #[cfg(feature = "node")]
-    pub fn listen_addresses(&self) -> impl Iterator<Item = &ClientAddress> {
-        let client_listeners = self.threads.node.client_listeners.iter();
-        client_listeners.filter(|it| !it.is_secure).map(|it| &it.address)
-    }
-
-    /// The address for Redis clients that use TLS, with the port that was chosen if 0 was asked for.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn tls_address(&self) -> Option<SocketAddr> {
-        self.threads.node.tls_listener.as_ref().map(|tls_listener| tls_listener.address)
-    }
-
-    /// The address that serves metrics, with the port that was chosen if 0 was asked for.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn admin_address(&self) -> Option<SocketAddr> {
-        self.admin.as_ref().and_then(Admin::address)
-    }
-
-    /// Whether the node stops because another running process has the same identity, most likely
-    /// started from a copy of its data directory.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn has_identity_conflict(&self) -> bool {
-        self.threads.node.cluster.as_ref().is_some_and(|cluster| cluster.has_conflict())
-    }
-
-    /// Whether a client has sent `SHUTDOWN`. The owner of the engine decides what follows.
-    #[must_use]
-    #[cfg(feature = "node")]
-    pub fn shutdown_requested(&self) -> bool {
-        self.threads.node.shutdown_requested.load(Ordering::Acquire)
-    }
-
-    /// Stops accepting clients and calls, sends clients their outstanding replies (for at most five
-    /// seconds), and ends the cores' threads.
-    ///
-    /// # Errors
-    ///
-    /// [`ShutdownError`] names the cores that have panicked or hang. A core hangs if it does not leave
-    /// its loop within five more seconds, or does not close its stores within a minute; its thread is
-    /// left behind.
-    pub fn shutdown(mut self) -> Result<(), ShutdownError> {
-        self.stop_admin();
-        self.threads.stop()
-    }
-
-    /// Like [`Engine::shutdown`], without blocking the executor: a separate thread waits for the cores, even when
-    /// the future is dropped.
-    ///
-    /// # Errors
-    ///
-    /// As [`Engine::shutdown`].
-    ///
-    /// # Panics
-    ///
-    /// When the thread that shuts the engine down has panicked.
-    pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
-        let (sender, done) = oneshot::async_channel();
-        let stop = move || {
-            // The receiver may have been dropped.
-            let _ = sender.send(self.shutdown());
-        };
-        std::thread::spawn(stop);
-        done.await.expect("the thread tells when it is done")
-    }
-}

@@ -18,7 +18,7 @@ use gridkv_core::wait::{Done, DurablePoints};
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
 use crate::runtime::spin;
-use crate::runtime::{CoreState, Runtime};
+use crate::runtime::state::CoreState;
 
 enum Operation {
     Get,
@@ -187,7 +187,7 @@ impl Batch {
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
             let (answer, receiver) = oneshot::async_channel();
             let level = self.handle.level();
-            let work = move |runtime: &mut Runtime| run_items(runtime, items, level, answer);
+            let work = move |state: &mut CoreState| run_items(state, items, level, answer);
             let call = Message::Items(Box::new(work));
             match self.handle.post(core, call).await {
                 Ok(()) => answers.push((indexes, receiver)),
@@ -346,7 +346,7 @@ impl Job for Late {
 
 /// Runs the items of one core. Items that have to wait become jobs of their own.
 fn run_items(
-    runtime: &mut Runtime,
+    state: &mut CoreState,
     items: Vec<Item>,
     level: Level,
     answer: oneshot::Sender<Vec<ItemResult>>,
@@ -360,10 +360,10 @@ fn run_items(
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
             (*token, count) = (item.token, count + 1);
         }
-        runtime.state.core.shards.prefetch(&tokens[..count]);
+        state.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {
             let slot = results.len();
-            results.push(start_item(&mut runtime.state, item, slot, level, &shared));
+            results.push(start_item(state, item, slot, level, &shared));
         }
     }
     match shared.into_inner() {

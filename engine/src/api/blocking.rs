@@ -305,7 +305,6 @@ impl Blocking {
     /// # Errors
     ///
     /// As [`Handle::members`].
-    #[cfg(feature = "node")]
     pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
         self.read(self.handle.members())
     }

@@ -253,22 +253,8 @@ impl Changes {
         Ok(Self::new(Arc::clone(node), next))
     }
 
-    /// Like [`Handle::changes`], for the clients of a core, which is woken when there are changes.
-    pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
-        let mut changes = Self::of(node)?;
-        changes.core = Some(core);
-        changes.followed().cores[core].store(true, Ordering::Relaxed);
-        Ok(changes)
-    }
-
     fn followed(&self) -> &Followed {
         self.node.followed.as_ref().expect("the node keeps its changes")
-    }
-
-    /// Whether there is a change to see.
-    pub(crate) fn has_more(&self) -> bool {
-        let mut ends = self.followed().readers.iter().flat_map(OnceLock::get).zip(&self.next);
-        !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
     }
 
     fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
@@ -384,6 +370,23 @@ impl Changes {
                 }
             }
         }
+    }
+}
+
+#[cfg(feature = "node")]
+impl Changes {
+    /// Like [`Handle::changes`], for the clients of a core, which is woken when there are changes.
+    pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
+        let mut changes = Self::of(node)?;
+        changes.core = Some(core);
+        changes.followed().cores[core].store(true, Ordering::Relaxed);
+        Ok(changes)
+    }
+
+    /// Whether there is a change to see.
+    pub(crate) fn has_more(&self) -> bool {
+        let mut ends = self.followed().readers.iter().flat_map(OnceLock::get).zip(&self.next);
+        !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
     }
 }
 

@@ -12,19 +12,9 @@ use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;
-#[cfg(feature = "node")]
-use crate::peers::control::CONTROL_CORE;
-#[cfg(feature = "node")]
-use crate::peers::redis_view::Copies;
-#[cfg(feature = "node")]
-use crate::peers::status::{MemberStatus, Status, why_no_member};
 use crate::runtime::executor::pause;
-use crate::runtime::{CoreState, Runtime};
-#[cfg(feature = "node")]
-use crate::server::commands::latency::taken;
+use crate::runtime::state::CoreState;
 use crate::telemetry::metrics::{Totals, prometheus};
-#[cfg(feature = "node")]
-use crate::telemetry::metrics::{write_cluster, write_taken};
 
 /// Interval between two checks whether the engine is ready.
 const LOOK: Duration = Duration::from_millis(20);
@@ -161,12 +151,13 @@ impl Handle {
         };
         let lacks_quorum = cores.iter().any(|it| lacks_quorum(&it.unready));
         let mut lines = unready_lines(cores.into_iter().flat_map(|it| it.unready));
-        #[cfg(feature = "node")]
-        match self.on_core(CONTROL_CORE, why_no_member).await {
-            Ok(Some(why)) => lines.push(why),
-            // The node is in a cluster, but its cores have yet to hear of it.
-            Ok(None) if knows_none => lines.push("the node is starting".to_owned()),
-            _ => {}
+        if let Some(cluster) = self.node().cluster {
+            match cluster.join_problem(self).await {
+                Ok(Some(why)) => lines.push(why),
+                // The node is in a cluster, but its cores have yet to hear of it.
+                Ok(None) if knows_none => lines.push("the node is starting".to_owned()),
+                _ => {}
+            }
         }
         if !failed.is_empty() {
             lines.push(format!(
@@ -174,9 +165,8 @@ impl Handle {
                  log, then restart it"
             ));
         }
-        #[cfg(feature = "node")]
-        if lacks_quorum {
-            lines.extend(absent(&Status::collect(self).await?));
+        if lacks_quorum && let Some(cluster) = self.node().cluster {
+            lines.extend(cluster.problems(self, false).await?);
         }
         if !lines.is_empty() {
             // It may be the reason why the node does not catch up.
@@ -189,39 +179,15 @@ impl Handle {
             health.degraded.push("draining: clients are to ask other nodes".to_owned());
         }
         if health.unready.is_empty() {
-            #[cfg(feature = "node")]
-            health.degraded.extend(self.what_lacks().await?);
+            if let Some(cluster) = self.node().cluster {
+                health.degraded.extend(cluster.problems(self, true).await?);
+            }
             health.degraded.extend(stuck);
             health.degraded.extend(self.node().snapshots.upload_trouble());
             health.degraded.extend(full.clone());
             health.writes_refused = full;
         }
         Ok(health)
-    }
-
-    /// Problems in the cluster while all requests are served.
-    #[cfg(feature = "node")]
-    async fn what_lacks(&self) -> Result<Vec<String>, Error> {
-        if !self.is_replicated() {
-            return Ok(Vec::new());
-        }
-        let status = Status::collect(self).await?;
-        let mut lacks = absent(&status);
-        let quorums = self.node().config.cluster.quorums();
-        let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
-        if let Some(Copies { least, wanted, are_same, is_last }) = copies
-            && least < wanted
-        {
-            let keys = if are_same { "every key has" } else { "some keys have" };
-            lacks.push(format!("{keys} {least} of {wanted} copies"));
-            if is_last {
-                lacks.push("one more loss stops writes".to_owned());
-            }
-        }
-        for (name, report) in self.node().reports.latest() {
-            lacks.extend(report.troubles.iter().map(|trouble| format!("{name}: {trouble}")));
-        }
-        Ok(lacks)
     }
 
     /// Prepares the engine for its end, or takes that back. [`Handle::health`] and `/readyz` then tell clients to use
@@ -233,9 +199,8 @@ impl Handle {
     /// [`Error::Closed`], and [`Error::CoreStopped`] when a core stops meanwhile.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
-        let tell = move |runtime: &mut Runtime| {
-            runtime
-                .state
+        let tell = move |state: &mut CoreState| {
+            state
                 .core
                 .replication
                 .iter_mut()
@@ -285,19 +250,11 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::health`].
-    #[cfg(feature = "node")]
     pub async fn members(&self) -> Result<Vec<ClusterMember>, Error> {
-        let members = Status::collect(self).await?.members.into_iter();
-        let tell = |it: MemberStatus| ClusterMember {
-            name: it.id,
-            address: it.address,
-            clients: it.clients,
-            zone: it.zone,
-            state: it.state,
-            share: it.share,
-            is_self: it.is_self,
-        };
-        Ok(members.map(tell).collect())
+        match self.node().cluster {
+            Some(cluster) => cluster.members(self).await,
+            None => Ok(Vec::new()),
+        }
     }
 
     /// All metrics in the text format of Prometheus, as `/metrics` serves them.
@@ -313,15 +270,7 @@ impl Handle {
     pub(crate) async fn metrics_of(&self, has_cores: bool) -> Result<String, Error> {
         let totals = Totals::collect(self).await?;
         let mut text = prometheus(self, &totals, has_cores);
-        #[cfg(feature = "node")]
-        write_taken(&mut text, &taken(self).await?);
-        #[cfg(feature = "node")]
-        if self.is_replicated()
-            && let Ok(status) = Status::collect(self).await
-        {
-            let verdict = self.health().await?.verdict();
-            write_cluster(&mut text, &status, verdict != HealthVerdict::Down);
-        }
+        text.push_str(&self.node().plugin.metrics(self).await?);
         Ok(text)
     }
 
@@ -345,9 +294,9 @@ struct CoreHealth {
     stuck: Option<String>,
 }
 
-fn look(runtime: &mut Runtime) -> CoreHealth {
-    let now = runtime.state.time();
-    let CoreState { id, core, .. } = &runtime.state;
+fn look(state: &mut CoreState) -> CoreHealth {
+    let now = state.time();
+    let CoreState { id, core, .. } = state;
     let (shards, replication, stuck) = (&core.shards, &core.replication, core.stuck(now.at));
     let count = stuck.len();
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
@@ -364,23 +313,6 @@ fn look(runtime: &mut Runtime) -> CoreHealth {
         is_new: replication.as_ref().is_some_and(|it| it.is_unheard_of(now)),
         stuck,
     }
-}
-
-/// Members that do not answer, one per line.
-#[cfg(feature = "node")]
-fn absent(status: &Status) -> Vec<String> {
-    let of_member = |member: &MemberStatus| {
-        let since = member.silent_seconds.map_or_else(String::new, |seconds| {
-            format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
-        });
-        let remedy = if member.is_overdue { ": start, replace or remove it" } else { "" };
-        match member.state {
-            "dead" => Some(format!("{} dead{since}{remedy}", member.id)),
-            "suspect" => Some(format!("{} suspected to be dead", member.id)),
-            _ => None,
-        }
-    };
-    status.members.iter().filter(|it| it.node != 0).filter_map(of_member).collect()
 }
 
 /// The reasons why requests at `quorum` would not be served, one per line.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_core::error::Error;
 
-use crate::Engine;
+use crate::api::engine::Engine;
 use crate::api::handle::Handle;
 use crate::api::local::Local;
 use crate::error::ShutdownError;

@@ -4,6 +4,7 @@ pub(crate) mod batch;
 pub(crate) mod blocking;
 pub(crate) mod changes;
 pub(crate) mod closure;
+pub(crate) mod engine;
 pub(crate) mod handle;
 pub(crate) mod health;
 pub(crate) mod keyspaces;

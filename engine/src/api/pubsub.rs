@@ -19,8 +19,8 @@ use gridkv_core::shard::KEY_BYTES_MAX;
 
 use crate::api::blocking::block_within;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 use crate::runtime::mailbox::{self, Port};
+use crate::runtime::state::CoreState;
 
 /// Steps for comparing a channel with the pattern of a subscription; after them it does not match.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
@@ -132,8 +132,8 @@ impl Handle {
         }
         let core = self.node().layout.core_of(self.token_of(&channel));
         let (sender, answer) = oneshot::async_channel();
-        let publish = move |runtime: &mut Runtime| {
-            let routing = &mut runtime.state.routing;
+        let publish = move |state: &mut CoreState| {
+            let routing = &mut state.routing;
             let count = routing.router.publish(
                 &mut Publisher::default(),
                 TopicKind::Channel,
@@ -141,11 +141,11 @@ impl Handle {
                 &payload,
             );
             // The receiver may have been dropped.
-            let answer = move |_: &mut Runtime| _ = sender.send(count);
+            let answer = move |_: &mut CoreState| _ = sender.send(count);
             if routing.router.is_congested() {
                 routing.held.push(Box::new(answer));
             } else {
-                answer(runtime);
+                answer(state);
             }
         };
         self.post(core, mailbox::Message::Call(Box::new(publish))).await?;
@@ -185,8 +185,8 @@ impl Handle {
         let subscription = Subscription { handle: self.clone(), inbox, stops: None };
         let (sender, answer) = oneshot::async_channel();
         // The receiver may have been dropped.
-        let wait = move |runtime: &mut Runtime| {
-            runtime.state.when_confirmed(Box::new(move |_| _ = sender.send(())));
+        let wait = move |state: &mut CoreState| {
+            state.when_confirmed(Box::new(move |_: &mut CoreState| _ = sender.send(())));
         };
         self.post(0, mailbox::Message::Call(Box::new(wait))).await?;
         answer.await.map(|()| subscription).map_err(|_| Error::Interrupted)

@@ -4,11 +4,12 @@ use std::sync::PoisonError;
 
 use futures_lite::future::block_on;
 use gridkv_core::error::Error;
+use gridkv_storage::{Durability, Eviction};
 
+use crate::api::engine::Engine;
 use crate::api::handle::Handle;
 use crate::config::{Config, OPTIONS};
-use crate::runtime::Runtime;
-use crate::{Durability, Engine, Eviction};
+use crate::runtime::state::CoreState;
 
 const CHANGEABLE: [&str; 16] = [
     "client_timeout",
@@ -49,34 +50,20 @@ impl From<Error> for Unchanged {
 impl Handle {
     /// Changes options on all cores: all or none.
     pub(crate) async fn change(&self, changes: NewValues) -> Result<(), Unchanged> {
-        let mut trial = self.on_core(0, |runtime| runtime.state.settings.clone()).await?;
+        let mut trial = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
         for (at, (name, value)) in changes.iter().enumerate() {
             let refused = |why| Unchanged::Refused(at, why);
             trial.parse(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
             refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
         }
-        let place = |wanted: &str| changes.iter().position(|(name, _)| *name == wanted);
-        #[cfg(feature = "node")]
-        if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
-            let trusting = crate::peers::trust::trusting(self.node(), &trial.cluster).await;
-            let local = trusting.map_err(|why| Unchanged::Refused(at, why))?;
-            self.on_all_cores(move |core| core.trust(&local)).await?;
-        }
-        #[cfg(feature = "node")]
-        if let Some(at) = place("password") {
-            if self.node().cluster.as_ref().is_some_and(|it| it.shares_password(&trial.cluster)) {
-                tracing::warn!(
-                    "the nodes of this cluster know each other by the old password until all have started anew: set \
-                     cluster-secret to the new and the old one at all nodes before you restart any"
-                );
-            }
-            self.node().users.set_password(&changes[at].1);
-        }
-        if place("log").is_some() {
+        let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
+        let reconfigured = self.node().plugin.reconfigure(self, &names, &trial).await;
+        reconfigured.map_err(|(at, why)| Unchanged::Refused(at, why))?;
+        if names.contains(&"log") {
             let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
             log.clone_from(&trial.log);
         }
-        let apply = move |runtime: &mut Runtime| apply(runtime, &changes);
+        let apply = move |state: &mut CoreState| apply(state, &changes);
         self.on_all_cores(apply).await?;
         Ok(())
     }
@@ -102,7 +89,7 @@ impl Engine {
     /// problem with the users' file, in which case the users stay as they were.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
-        let present = block_on(handle.on_core(0, |runtime| runtime.state.settings.clone()));
+        let present = block_on(handle.on_core(0, |state: &mut CoreState| state.settings.clone()));
         let present = present.map_err(|error| error.to_string())?;
         // As at the start: a cache evicts though its file does not say so.
         let mut config = config.clone();
@@ -134,9 +121,8 @@ impl Engine {
                 Unchanged::Failed(error) => error.to_string(),
             })?;
         }
-        #[cfg(feature = "node")]
         if config.acl_file.is_some() && config.acl_file == present.acl_file {
-            handle.node().users.load()?;
+            handle.node().plugin.reload_users(handle.node())?;
         }
         Ok(reloaded)
     }
@@ -168,30 +154,22 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
     })
 }
 
-fn apply(runtime: &mut Runtime, changes: &NewValues) {
-    let settings = &mut runtime.state.settings;
+fn apply(state: &mut CoreState, changes: &NewValues) {
+    let settings = &mut state.settings;
     for (name, value) in changes {
         settings.set(name, value).expect("the value was tried before");
     }
     let (limit, eviction, durability) =
         (settings.max_memory, settings.eviction, settings.durability);
-    #[cfg(feature = "node")]
-    if durability != Durability::Commit
-        && let Some(cluster) = &runtime.state.node.cluster
-        && runtime.state.core.shards.have_logs()
-        && let Err(error) = cluster.note_unsettled()
-    {
-        tracing::error!(%error, "a kill of this node would not be found");
+    if let Some(replication) = &mut state.core.replication {
+        replication.set_trace_sample(state.settings.cluster.trace_sample);
     }
-    if let Some(replication) = &mut runtime.state.core.replication {
-        replication.set_trace_sample(runtime.state.settings.cluster.trace_sample);
-    }
-    runtime.state.turns.set_spike_min(runtime.state.settings.latency_threshold);
-    for shard in runtime.state.core.shards.iter_mut() {
+    state.turns.set_spike_min(state.settings.latency_threshold);
+    for shard in state.core.shards.iter_mut() {
         shard.set_durability(durability);
     }
     if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
-        for shard in runtime.state.core.shards.iter_mut() {
+        for shard in state.core.shards.iter_mut() {
             shard.set_memory_limit(limit, eviction);
         }
     }
@@ -206,7 +184,8 @@ mod tests {
     fn reload_applies_the_changeable_options() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
         let mut config =
-            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.clone())).unwrap();
+            block_on(engine.handle().on_core(0, |state: &mut CoreState| state.settings.clone()))
+                .unwrap();
         assert_eq!(engine.reload(&config), Ok(ReloadReport::default()));
         config.set("max_memory", "64MiB").unwrap();
         config.set("log", "debug").unwrap();
@@ -216,7 +195,7 @@ mod tests {
         assert_eq!(reloaded.needs_restart, ["idle"]);
         assert_eq!(engine.log_filter(), "debug");
         let present =
-            block_on(engine.handle().on_core(0, |runtime| runtime.state.settings.max_memory));
+            block_on(engine.handle().on_core(0, |state: &mut CoreState| state.settings.max_memory));
         assert_eq!(present, Ok(Some(64 << 20)));
         engine.shutdown().unwrap();
     }

@@ -47,10 +47,11 @@ use crate::api::handle::Handle;
 use crate::backup::remote::{SCHEDULED, UploadFigures, Uploader};
 use crate::config::Config;
 use crate::error::{OpenError, wrong};
-use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
 use crate::runtime::data::Data;
 use crate::runtime::node::Node;
+use crate::runtime::plugin::Cluster;
+use crate::runtime::state::CoreState;
 
 /// Longest wait for the wall clock: it passes the cut within a millisecond, unless it was set back.
 const WALL_LIMIT: Duration = Duration::from_millis(20);
@@ -206,9 +207,10 @@ impl Snapshots {
         }
         self.state().due_at = Some(Instant::now() + every);
         let handle = Handle::of_command(node);
-        #[cfg(feature = "node")]
-        if node.is_replicated() && node.config.is_on_disk() {
-            return self.ask_all(handle, every);
+        if let Some(cluster) = node.cluster
+            && node.config.is_on_disk()
+        {
+            return self.ask_all(cluster, handle, every);
         }
         self.take_alone(&handle, every);
     }
@@ -223,8 +225,7 @@ impl Snapshots {
 
     /// Begins a scheduled snapshot of all members, unless another member does: parts with different cuts cannot be
     /// restored together.
-    #[cfg(feature = "node")]
-    fn ask_all(&self, handle: Handle, every: Duration) {
+    fn ask_all(&self, cluster: &'static dyn Cluster, handle: Handle, every: Duration) {
         let mut state = self.state();
         if state.asker.as_ref().is_some_and(|it| !it.is_finished()) {
             return;
@@ -235,7 +236,7 @@ impl Snapshots {
             let is_over = || {
                 node.quit.load(Ordering::Acquire) || snapshots.state().shared_count != shared_count
             };
-            if let Err(why) = handle.begin_snapshots_in_turn(&scheduled_name, &is_over) {
+            if let Err(why) = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &is_over) {
                 tracing::warn!(why, "the scheduled snapshot is not one of all members");
                 if !is_over() {
                     snapshots.take_alone(&handle, every);
@@ -264,24 +265,6 @@ impl Snapshots {
     /// Gives up the present upload; the next run repeats it.
     pub(crate) fn finish_uploads(&self) {
         self.uploader.iter().for_each(Uploader::finish);
-    }
-
-    /// Free bytes on the disk of the data directory, if there is one.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::statvfs(self.data.upgrade()?.directory().path()).ok()?;
-        Some(space.f_bavail * space.f_frsize)
-    }
-
-    pub(crate) fn figures(&self) -> SnapshotFigures {
-        self.state().figures
-    }
-
-    /// The result of this node's part of the snapshot of all members with that name; `None` while it is being taken.
-    pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
-        match &self.state().part {
-            Some((its, outcome)) if its == name => outcome.clone(),
-            _ => Some(Err("the node has restarted since, or begun another snapshot".to_owned())),
-        }
     }
 
     /// Waits until no snapshot is being taken.
@@ -317,6 +300,27 @@ impl Snapshots {
             figures.saved_at = saved_at;
             figures.record_count = record_count;
             figures.count += 1;
+        }
+    }
+}
+
+#[cfg(feature = "node")]
+impl Snapshots {
+    /// Free bytes on the disk of the data directory, if there is one.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let space = rustix::fs::statvfs(self.data.upgrade()?.directory().path()).ok()?;
+        Some(space.f_bavail * space.f_frsize)
+    }
+
+    pub(crate) fn figures(&self) -> SnapshotFigures {
+        self.state().figures
+    }
+
+    /// The result of this node's part of the snapshot of all members with that name; `None` while it is being taken.
+    pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
+        match &self.state().part {
+            Some((its, outcome)) if its == name => outcome.clone(),
+            _ => Some(Err("the node has restarted since, or begun another snapshot".to_owned())),
         }
     }
 }
@@ -454,7 +458,6 @@ impl Leader {
     }
 
     /// What this node has of its cluster's keys now; `None` without a cluster.
-    #[cfg(feature = "node")]
     fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
@@ -473,11 +476,6 @@ impl Leader {
             slots: Slot::all().filter(|slot| is_whole && has(slot)).collect(),
             cleared: state.topology.cleared(),
         }))
-    }
-
-    #[cfg(not(feature = "node"))]
-    const fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
-        Ok(None)
     }
 
     /// The part of a cluster's keys that this node has had from the start of the snapshot until now.
@@ -525,7 +523,7 @@ impl Leader {
         while wall_time() <= past && waited_from.elapsed() < limit {
             std::thread::sleep(Duration::from_micros(200));
         }
-        let pass = move |runtime: &mut Runtime| runtime.state.core.pass(cut);
+        let pass = move |state: &mut CoreState| state.core.pass(cut);
         block_on(self.handle.on_all_cores(pass))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
@@ -564,9 +562,9 @@ struct Holdings {
 }
 
 /// False while a core may lack acknowledged writes, or have keys whose deletion the others have forgotten.
-fn is_whole(runtime: &mut Runtime) -> bool {
-    let now = runtime.state.time();
-    let core = &runtime.state.core;
+fn is_whole(state: &mut CoreState) -> bool {
+    let now = state.time();
+    let core = &state.core;
     let lacks =
         |it: &Unready| matches!(it, Unready::Doubtful | Unready::Empty | Unready::Behind(..));
     core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))

@@ -1,7 +1,7 @@
 //! Addresses at which clients connect.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -35,19 +35,6 @@ impl ClientAddress {
         match self {
             Self::Tcp(_) => None,
             Self::Unix(path) => Some(path),
-        }
-    }
-
-    /// The host: this one for a Unix-domain socket.
-    pub(crate) fn ip(&self) -> IpAddr {
-        self.tcp().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
-    }
-
-    /// The address as Redis writes it in `CLIENT LIST`: a socket has port 0.
-    pub(crate) fn in_redis(&self) -> String {
-        match self {
-            Self::Tcp(address) => address.to_string(),
-            Self::Unix(path) => format!("{}:0", path.display()),
         }
     }
 }

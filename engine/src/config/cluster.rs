@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gridkv_cluster::replication::Quorums;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
@@ -113,11 +112,6 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// The numbers of replicas that `quorum` asks.
-    pub(crate) const fn quorums(&self) -> Quorums {
-        Quorums { write: self.write_quorum, read: self.read_quorum }
-    }
-
     pub(super) const fn empty() -> Self {
         Self {
             address: None,

@@ -6,11 +6,7 @@
 
 mod address;
 mod cluster;
-#[cfg(feature = "node")]
-mod files;
 mod options;
-#[cfg(feature = "node")]
-pub(crate) mod rewrite;
 mod text;
 mod tls;
 mod uploads;

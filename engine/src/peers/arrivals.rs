@@ -22,10 +22,10 @@ use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::{First, read_preamble};
 
 use super::control::{Control, ControlContext, LISTENER, TURN_COUNT_MAX};
+use super::host;
 use super::link::{Link, LinkState};
 use super::links::{Links, close, random};
 use super::peers::rules;
-use crate::runtime::mailbox::Message;
 use crate::runtime::sockets::strangers::{Origin, UnidentifiedPeers};
 
 /// Shortest interval between log messages about errors of strangers.
@@ -177,7 +177,8 @@ impl Control {
                 now,
             );
         }
-        let message = Message::AdoptPeer(socket, arrival.address, preamble.target);
+        let (address, target) = (arrival.address, preamble.target);
+        let message = host::message(move |host| host.adopt_peer(socket, address, target));
         // A full mailbox drops the message: the peer dials again.
         let _ = context.node.ports[core].try_post(message);
     }

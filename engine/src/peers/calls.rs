@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::replication::ReplicaState;
-use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::agreement::{Failure, Via};
@@ -23,13 +22,13 @@ use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
 use super::backup;
-use super::control::{CONTROL_CORE, Control, ControlContext};
+use super::control::{Control, ControlContext};
+use super::host::{self, PeerHost};
 use super::link::Target;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_own};
-use crate::runtime::Runtime;
 use crate::runtime::executor::Urgency;
-use crate::runtime::mailbox::Message;
+use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -64,84 +63,67 @@ impl Control {
     }
 }
 
-impl Handle {
-    /// The state of the cluster, as the control core knows it.
-    pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
-        let cluster_state = self.on_core(CONTROL_CORE, |runtime| {
-            runtime
-                .state
-                .core
-                .replication
-                .as_ref()
-                .and_then(|replication| replication.state().cloned())
+/// Runs a call on a node, perhaps this one.
+pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
+    let cluster_state = handle.cluster_state().await?;
+    if cluster_state.own == Some(node) {
+        return Ok(serve(handle, call).await);
+    }
+    let Some(member) = cluster_state.topology.by_node(node) else {
+        return Err(Error::Interrupted);
+    };
+    let address = member.address;
+    let (sender, receiver) = oneshot::async_channel();
+    let start = move |host: &mut PeerHost| {
+        host.with_control(|control, context| {
+            if control.calls.waiting.len() >= CALL_COUNT_MAX {
+                return;
+            }
+            control.calls.next += 1;
+            let id = control.calls.next;
+            let target = Target { node: Some(node), address, shard: CONTROL };
+            let link = context.links.dial(target);
+            let until = context.now.at + PATIENCE;
+            control.calls.waiting.insert(id, Waiting { until, caller: sender, link });
+            context.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
         });
-        cluster_state
-            .await?
-            .ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
-    }
+    };
+    handle.on_core(CONTROL_CORE, start).await?;
+    receiver.await.map_err(|_| Error::Interrupted)?
+}
 
-    /// Runs a call on a node, perhaps this one.
-    pub(crate) async fn call(&self, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
-        let cluster_state = self.cluster_state().await?;
-        if cluster_state.own == Some(node) {
-            return Ok(serve(self, call).await);
+pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
+    let (sender, receiver) = oneshot::async_channel();
+    let start = move |host: &mut PeerHost| {
+        let now = host.state().time();
+        let version = host.parts().0.core.replication.as_mut()?.tick(now);
+        let change = Change::Clear(version.timestamp.0, version.node.0);
+        // The receiver may have been dropped.
+        host.change_request(change, Box::new(move |result| drop(sender.send(result))));
+        Some(version)
+    };
+    let version = handle.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
+    let result = receiver.await.map_err(|_| Error::Interrupted)?;
+    result.map_err(|failure| match failure {
+        Failure::Refused(refusal) => Error::TopologyRefused { refusal },
+        Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
+    })?;
+    let deadline = std::time::Instant::now() + PATIENCE;
+    let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
+    loop {
+        let cluster_state = handle.cluster_state().await?;
+        let mut are_cleared = true;
+        for node in &cluster_state.alive {
+            let answer = self::call(handle, *node, call.clone()).await;
+            are_cleared &= answer == Ok(CallAnswer::Is(true));
         }
-        let Some(member) = cluster_state.topology.by_node(node) else {
+        if are_cleared {
+            return Ok(());
+        }
+        if std::time::Instant::now() > deadline {
             return Err(Error::Interrupted);
-        };
-        let address = member.address;
-        let (sender, receiver) = oneshot::async_channel();
-        let start = move |runtime: &mut Runtime| {
-            runtime.with_control(|control, context| {
-                if control.calls.waiting.len() >= CALL_COUNT_MAX {
-                    return;
-                }
-                control.calls.next += 1;
-                let id = control.calls.next;
-                let target = Target { node: Some(node), address, shard: CONTROL };
-                let link = context.links.dial(target);
-                let until = context.now.at + PATIENCE;
-                control.calls.waiting.insert(id, Waiting { until, caller: sender, link });
-                context.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
-            });
-        };
-        self.on_core(CONTROL_CORE, start).await?;
-        receiver.await.map_err(|_| Error::Interrupted)?
-    }
-
-    pub(crate) async fn clear_cluster(&self) -> Result<(), Error> {
-        let (sender, receiver) = oneshot::async_channel();
-        let start = move |runtime: &mut Runtime| {
-            let now = runtime.state.time();
-            let version = runtime.state.core.replication.as_mut()?.tick(now);
-            let change = Change::Clear(version.timestamp.0, version.node.0);
-            // The receiver may have been dropped.
-            runtime.change_request(change, Box::new(move |result| drop(sender.send(result))));
-            Some(version)
-        };
-        let version = self.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
-        let result = receiver.await.map_err(|_| Error::Interrupted)?;
-        result.map_err(|failure| match failure {
-            Failure::Refused(refusal) => Error::TopologyRefused { refusal },
-            Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
-        })?;
-        let deadline = std::time::Instant::now() + PATIENCE;
-        let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
-        loop {
-            let cluster_state = self.cluster_state().await?;
-            let mut are_cleared = true;
-            for node in &cluster_state.alive {
-                let answer = self.call(*node, call.clone()).await;
-                are_cleared &= answer == Ok(CallAnswer::Is(true));
-            }
-            if are_cleared {
-                return Ok(());
-            }
-            if std::time::Instant::now() > deadline {
-                return Err(Error::Interrupted);
-            }
-            futures_lite::future::yield_now().await;
         }
+        futures_lite::future::yield_now().await;
     }
 }
 
@@ -181,8 +163,8 @@ impl Control {
         let handle = Handle::of_command(context.node);
         context.tasks.spawn_quietly(Urgency::Background, async move {
             let answer = serve(&handle, call).await;
-            let reply = move |runtime: &mut Runtime| {
-                runtime.with_control(|control, context| {
+            let reply = move |host: &mut PeerHost| {
+                host.with_control(|control, context| {
                     control.calls.served_count -= 1;
                     context.links.push(
                         link,
@@ -201,9 +183,8 @@ impl Control {
 /// Answers a call from this node's own data.
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
-        let serves = |runtime: &mut Runtime| {
-            runtime
-                .state
+        let serves = |host: &mut PeerHost| {
+            host.state()
                 .core
                 .replication
                 .as_ref()
@@ -218,15 +199,15 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     let result = match call {
         Call::Snapshot { name, cut } => Ok(backup::begin(handle, &name, Timestamp(cut))),
         Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
-        Call::Report => handle.report().await.map(CallAnswer::Report),
-        Call::Repair(id) => handle.repair_here(id).await,
+        Call::Report => super::reports::report(handle).await.map(CallAnswer::Report),
+        Call::Repair(id) => super::repair::repair_here(handle, id).await,
         // Asked by older nodes, which then show their clients all keys.
         Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
         Call::Count => key_count(handle).await.map(CallAnswer::Count),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
-            let has_cleared = move |runtime: &mut Runtime| {
-                let replication = runtime.state.core.replication.as_ref();
+            let has_cleared = move |host: &mut PeerHost| {
+                let replication = host.state().core.replication.as_ref();
                 replication.is_some_and(|replication| replication.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
@@ -287,9 +268,9 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
     for port in &node.ports {
         let (left, is_empty, node) = (Arc::clone(&left), Arc::clone(&is_empty), Arc::clone(node));
         let latest = Arc::clone(&latest);
-        let work = move |runtime: &mut Runtime| {
+        let work = move |host: &mut PeerHost| {
             use std::sync::atomic::Ordering;
-            let Core { replication: Some(replication), shards, .. } = &mut runtime.state.core
+            let Core { replication: Some(replication), shards, .. } = &mut host.parts().0.core
             else {
                 return;
             };
@@ -299,12 +280,12 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
             if left.fetch_sub(1, Ordering::AcqRel) == 1 {
                 let is_empty = is_empty.load(Ordering::Acquire);
                 let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
-                let message = Message::Call(Box::new(move |runtime| runtime.surveyed(via, survey)));
+                let message = host::message(move |host| host.surveyed(via, survey));
                 // A full mailbox drops the message: the proposer asks again.
                 let _ = node.ports[own].try_post(message);
             }
         };
         // As above.
-        let _ = port.try_post(Message::Call(Box::new(work)));
+        let _ = port.try_post(host::message(work));
     }
 }

@@ -7,9 +7,9 @@ use gridkv_cluster::topology::agreement::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
 use gridkv_core::error::Error;
 
-use super::control::CONTROL_CORE;
+use super::host::PeerHost;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
+use crate::runtime::node::CONTROL_CORE;
 
 /// A change of the cluster that an operator can request from any node; [`Order::Leave`] is about that node
 /// itself.
@@ -58,56 +58,54 @@ impl Order {
     }
 }
 
-impl Handle {
-    /// Carries out an order. Returns one line with the result, or with the reason why it was refused.
-    ///
-    /// # Errors
-    ///
-    /// When the node does not answer.
-    pub(crate) async fn order(&self, order: Order) -> Result<Result<String, String>, Error> {
-        if !self.is_replicated() {
-            return Ok(Err("this node is in no cluster".to_owned()));
-        }
-        let logged = order.clone();
-        let change = self.on_core(CONTROL_CORE, move |runtime| change_of(runtime, &logged)).await?;
-        let change = match change {
-            Ok(change) => change,
-            Err(why) => return Ok(Err(why)),
-        };
-        if let Change::Revoke(key) = change {
-            self.shut_out(PublicKey(key)).await?;
-        }
-        let (sender, receiver) = oneshot::async_channel();
-        let accepts_loss = order.accepts_loss();
-        let start = move |runtime: &mut Runtime| {
-            let change_request =
-                if accepts_loss { Runtime::request_with_loss } else { Runtime::change_request };
-            // The receiver may have been dropped.
-            change_request(runtime, change, Box::new(move |result| drop(sender.send(result))));
-        };
-        self.on_core(CONTROL_CORE, start).await?;
-        let result = receiver.await.map_err(|_| Error::Interrupted)?;
-        if let (Order::Revoke { member, .. }, Err(failure)) = (&order, &result) {
-            return Ok(Ok(format!(
-                "the key of {member} is shut out from this node at once. The other members have not agreed yet \
-                 ({failure}): this node goes on proposing it, and they follow as soon as most of them answer"
-            )));
-        }
-        let member_count = match &order {
-            Order::Replicas(..) => self.cluster_state().await?.topology.members.len(),
-            _ => usize::MAX,
-        };
-        Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {
-            Failure::Refused(Refusal::TooFewLeft) => {
-                let remedy = "add a member first, lower `gridkv replicas`, or say --force";
-                format!("{}: {remedy}", Refusal::TooFewLeft)
-            }
-            Failure::Refused(refusal) => refusal.to_string(),
-            Failure::Unknown(refusal) => {
-                format!("{refusal}: it may be done all the same, see `gridkv status`")
-            }
-        }))
+/// Carries out an order. Returns one line with the result, or with the reason why it was refused.
+///
+/// # Errors
+///
+/// When the node does not answer.
+pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String, String>, Error> {
+    if !handle.is_replicated() {
+        return Ok(Err("this node is in no cluster".to_owned()));
     }
+    let logged = order.clone();
+    let change = handle.on_core(CONTROL_CORE, move |host| change_of(host, &logged)).await?;
+    let change = match change {
+        Ok(change) => change,
+        Err(why) => return Ok(Err(why)),
+    };
+    if let Change::Revoke(key) = change {
+        super::shut_out::shut_out(handle, PublicKey(key)).await?;
+    }
+    let (sender, receiver) = oneshot::async_channel();
+    let accepts_loss = order.accepts_loss();
+    let start = move |host: &mut PeerHost| {
+        let change_request =
+            if accepts_loss { PeerHost::request_with_loss } else { PeerHost::change_request };
+        // The receiver may have been dropped.
+        change_request(host, change, Box::new(move |result| drop(sender.send(result))));
+    };
+    handle.on_core(CONTROL_CORE, start).await?;
+    let result = receiver.await.map_err(|_| Error::Interrupted)?;
+    if let (Order::Revoke { member, .. }, Err(failure)) = (&order, &result) {
+        return Ok(Ok(format!(
+            "the key of {member} is shut out from this node at once. The other members have not agreed yet \
+                 ({failure}): this node goes on proposing it, and they follow as soon as most of them answer"
+        )));
+    }
+    let member_count = match &order {
+        Order::Replicas(..) => handle.cluster_state().await?.topology.members.len(),
+        _ => usize::MAX,
+    };
+    Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {
+        Failure::Refused(Refusal::TooFewLeft) => {
+            let remedy = "add a member first, lower `gridkv replicas`, or say --force";
+            format!("{}: {remedy}", Refusal::TooFewLeft)
+        }
+        Failure::Refused(refusal) => refusal.to_string(),
+        Failure::Unknown(refusal) => {
+            format!("{refusal}: it may be done all the same, see `gridkv status`")
+        }
+    }))
 }
 
 /// The result that is reported once the members have agreed on an order.
@@ -131,9 +129,9 @@ fn done(order: &Order, member_count: usize) -> String {
 }
 
 /// The change of the topology for an order, or the reason why it is not possible.
-fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
-    let change = find_change(runtime, order)?;
-    let state = runtime.state.core.replication.as_ref().and_then(|replication| replication.state());
+fn change_of(host: &PeerHost, order: &Order) -> Result<Change, String> {
+    let change = find_change(host, order)?;
+    let state = host.state().core.replication.as_ref().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(
@@ -145,8 +143,8 @@ fn change_of(runtime: &Runtime, order: &Order) -> Result<Change, String> {
     Ok(change)
 }
 
-fn find_change(runtime: &Runtime, order: &Order) -> Result<Change, String> {
-    let control = runtime.state.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
+fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
+    let control = host.cluster().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core does not speak for the node")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let called = |name: &str| {

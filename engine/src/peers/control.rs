@@ -33,6 +33,7 @@ use gridkv_net::transport::Datagrams;
 
 use super::Cluster;
 use super::arrivals::Arrivals;
+use super::host::{self, PeerHost};
 use super::link::Target;
 use super::links::Links;
 use super::seeds::Seeds;
@@ -40,9 +41,8 @@ use super::state_writer::StateWriter;
 use super::status::Status;
 use super::story::news;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 use crate::runtime::executor::Urgency;
-use crate::runtime::mailbox::Message;
+use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 use crate::runtime::tasks::Tasks;
 
@@ -189,7 +189,8 @@ impl Control {
         let Some(cluster_state) = &self.cluster_state else { return };
         let node = context.node;
         self.stale_cores.retain(|core| {
-            let message = Message::ClusterState(cluster_state.clone());
+            let state = cluster_state.clone();
+            let message = host::message(move |host| host.on_cluster_state(*state));
             let is_full = |error| matches!(error, TrySendError::Full(_));
             node.ports[*core].try_post(message).is_err_and(is_full)
         });
@@ -209,10 +210,12 @@ impl Control {
             return;
         };
         match member.state {
-            swim::State::Alive => node.events.note(format!("{name} answers at {}", member.address)),
+            swim::State::Alive => {
+                node.events().note(format!("{name} answers at {}", member.address))
+            }
             swim::State::Suspect => tracing::debug!(member = name, "a member is suspected"),
-            swim::State::Dead => node.events.warn(format!("{name} does not answer: dead")),
-            swim::State::Left => node.events.note(format!("{name} has ended")),
+            swim::State::Dead => node.events().warn(format!("{name} does not answer: dead")),
+            swim::State::Left => node.events().note(format!("{name} has ended")),
         }
     }
 
@@ -300,7 +303,7 @@ impl Control {
 
     /// Takes in the state that all cores are to know.
     fn on_state(&mut self, node: &Node, state: ClusterState) {
-        if let Some(cluster) = &node.cluster {
+        if let Some(cluster) = node.cluster_node() {
             let is_accompanied = state.alive.iter().any(|it| Some(*it) != state.own);
             cluster.set_accompanied(is_accompanied);
         }
@@ -315,7 +318,7 @@ impl Control {
 
     fn on_installed(&mut self, context: &ControlContext<'_>, topology: Arc<Topology>) {
         for text in news(self.installed.as_deref(), &topology) {
-            context.node.events.note(text);
+            context.node.events().note(text);
         }
         tracing::debug!(epoch = topology.epoch, "topology");
         let moving = topology.moving_count();
@@ -347,7 +350,7 @@ impl Control {
                 let bytes = bytesize::ByteSize::b(bytes).display().iec();
                 format!("{count} slots have moved in {took}; this node has fetched {bytes}")
             };
-            handle.node().events.note(text);
+            handle.node().events().note(text);
         });
     }
 
@@ -408,17 +411,17 @@ impl Control {
     }
 }
 
-impl Runtime {
+impl PeerHost {
     /// Runs `work` with the control, on the control core.
     pub(super) fn with_control<T>(
         &mut self,
         work: impl FnOnce(&mut Control, &mut ControlContext<'_>) -> T,
     ) -> Option<T> {
-        let now = self.state.time();
-        let Self { state, server } = self;
-        let Cluster { links, control, .. } = state.cluster.as_deref_mut()?;
+        let now = self.state().time();
+        let (state, cluster, ring) = self.peer_parts();
+        let Cluster { links, control, .. } = cluster?;
         let control = control.as_deref_mut()?;
-        let (node, tasks, ring) = (&state.node, &state.tasks, &mut server.ring);
+        let (node, tasks) = (&state.node, &state.tasks);
         let mut context = ControlContext { now, core: state.id, links, ring, node, tasks };
         // Outputs of a node that starts.
         control.drain(&mut context);
@@ -449,7 +452,7 @@ impl Runtime {
 
     /// Called when a store has lost data that was acknowledged under the number `store`.
     pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
-        let cluster = self.state.node.cluster.as_ref();
+        let cluster = self.state().node.cluster_node();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
         self.with_control(|control, context| {
             control.tell_member(context, Input::DataLossSuspected(store));
@@ -473,7 +476,7 @@ impl Runtime {
         self.want(|tag| Input::ChangeRequest(tag, change), callback);
     }
 
-    /// As [`Runtime::change_request`], even if acknowledged writes are lost by the change.
+    /// As [`PeerHost::change_request`], even if acknowledged writes are lost by the change.
     pub(crate) fn request_with_loss(&mut self, change: Change, callback: Callback) {
         self.want(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
     }
@@ -513,12 +516,9 @@ impl Runtime {
     }
 }
 
-/// The number of the control core, which represents the node in the cluster.
-pub(crate) const CONTROL_CORE: usize = 0;
-
 /// Posts work to the control core. Returns `false` if its mailbox is full.
-pub(crate) fn try_post(node: &Node, work: impl FnOnce(&mut Runtime) + Send + 'static) -> bool {
-    let message = Message::Call(Box::new(work));
+pub(crate) fn try_post(node: &Node, work: impl FnOnce(&mut PeerHost) + Send + 'static) -> bool {
+    let message = host::message(work);
     // For a core that has stopped there is no point in trying again.
     !matches!(node.ports[CONTROL_CORE].try_post(message), Err(TrySendError::Full(_)))
 }

@@ -23,7 +23,7 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Runtime::drain`], which runs after each event, carries out the outputs of the
+//! - Only [`PeerHost::drain`], which runs after each event, carries out the outputs of the
 //!   machine. Nothing in here blocks.
 
 mod arrivals;
@@ -32,19 +32,22 @@ mod batches;
 mod calls;
 pub(crate) mod changes;
 pub(crate) mod control;
-#[cfg(feature = "node")]
 pub(crate) mod events;
+pub(crate) mod host;
 pub mod identity_files;
 pub(crate) mod link;
 mod link_log;
 pub(crate) mod links;
+pub(crate) mod operations;
 mod peers;
 mod pubsub;
 pub(crate) mod redis_view;
-mod repair;
+pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod reports;
+pub(crate) mod scan;
 mod seeds;
+mod shared;
 mod shut_out;
 mod spans;
 pub(crate) mod start;
@@ -56,19 +59,31 @@ mod transport;
 pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::replication::Config;
+use gridkv_cluster::replication::{Config, Quorums};
 use gridkv_core::pubsub::announcer::Announcer;
 use gridkv_core::pubsub::directory::Directory;
+use gridkv_net::ring::{ConnectionId, Received};
 
-use self::control::{CONTROL_CORE, Control};
+use self::control::Control;
 use self::links::Links;
-pub(crate) use self::traffic::LinkEvent;
 use crate::config::ClusterConfig;
+use crate::runtime::node::CONTROL_CORE;
 
 /// Largest number of unfinished operations on one core.
 const OP_COUNT_MAX: usize = 64 << 10;
 /// Largest number of bytes of keys and values in them.
 const OP_BYTES_MAX: usize = 256 << 20;
+
+/// An event on a peer's connection.
+#[derive(Debug)]
+pub(crate) enum LinkEvent {
+    /// Data has arrived.
+    Received(Received),
+    /// The peer has closed its end, or is gone.
+    Ended(ConnectionId),
+    /// Queued data has left.
+    Sent,
+}
 
 /// One core's connections to the cluster.
 pub(crate) struct Cluster {
@@ -78,12 +93,23 @@ pub(crate) struct Cluster {
     /// Likewise, and whether it has heard from a peer since its last turn.
     announcer: Option<Announcer>,
     has_answers: bool,
+    /// Descriptors that the data ring has found ready.
+    pub(crate) ready: Vec<u32>,
+    /// Events on connections to other nodes.
+    pub(crate) events: Vec<LinkEvent>,
 }
 
 impl Cluster {
     pub(crate) fn new(core: usize, links: Links) -> Self {
         let announcer = (core == CONTROL_CORE).then(|| Announcer::new(fastrand::u64(..)));
-        Self { links, control: None, announcer, has_answers: false }
+        Self {
+            links,
+            control: None,
+            announcer,
+            has_answers: false,
+            ready: Vec::new(),
+            events: Vec::new(),
+        }
     }
 
     /// Whether the announcer needs a turn.
@@ -108,5 +134,12 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
         has_read_leases: options.has_read_leases,
         op_count_max: OP_COUNT_MAX,
         op_bytes_max: OP_BYTES_MAX,
+    }
+}
+
+impl ClusterConfig {
+    /// The numbers of replicas that `quorum` asks.
+    pub(crate) const fn quorums(&self) -> Quorums {
+        Quorums { write: self.write_quorum, read: self.read_quorum }
     }
 }

@@ -4,7 +4,6 @@
 //! control core reach the peer's control core.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::VERSION_PUBSUB;
@@ -17,9 +16,10 @@ use gridkv_core::pubsub::streams::Streams;
 use gridkv_core::reply_to::LinkId;
 
 use super::Cluster;
+use super::host::PeerHost;
 use super::link::{Link, Target, WAITING_BYTES_MAX};
 use super::links::Links;
-use crate::runtime::{CoreState, Runtime};
+use crate::runtime::state::CoreState;
 
 fn state_of(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
@@ -65,14 +65,14 @@ fn send_messages(
     is_complete && !is_failing && waiting_bytes <= WAITING_BYTES_MAX
 }
 
-impl Runtime {
+impl PeerHost {
     pub(crate) fn route_to_peers(&mut self, now: Now) {
-        let CoreState { cluster: Some(cluster), core, routing, node, counters, .. } =
-            &mut self.state
+        let (CoreState { core, routing, node, counters, .. }, Some(cluster), ring) =
+            self.peer_parts()
         else {
             return;
         };
-        let Cluster { links, announcer, has_answers, .. } = &mut **cluster;
+        let Cluster { links, announcer, has_answers, .. } = cluster;
         let directory = &*node.pubsub.directory;
         counters.unsent_messages += routing.router.take_dropped_count();
         // The control core may learn of the membership before this one does.
@@ -97,25 +97,24 @@ impl Runtime {
             }) {
                 node.ports.iter().for_each(|port| port.bell().ring());
             }
-            let mut streams = node.pubsub.streams.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut streams = node.change_streams();
             if !directory.is_tracked_here() {
                 *streams = Streams::default();
             } else if streams.poll_lapse(now.wall, &alive.unwrap_or_default()) {
                 routing.router.invalidate(None);
             }
         }
-        links.flush(&mut self.server.ring, now.wall);
+        links.flush(ring, now.wall);
     }
 
     pub(super) fn on_peer_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
-        let CoreState { cluster: Some(cluster), core, routing, node, .. } = &mut self.state else {
+        let (CoreState { core, routing, node, .. }, Some(cluster), _) = self.peer_parts() else {
             return;
         };
         match (message, &mut cluster.announcer) {
             (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
             (PeerMessage::Changes(head, entries), _) => {
-                let mut streams =
-                    node.pubsub.streams.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut streams = node.change_streams();
                 let has_gap = streams.on_batch(now.wall, from, head);
                 drop(streams);
                 routing.router.invalidate((!has_gap).then_some(&entries));

@@ -19,9 +19,9 @@ use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::replica_set::ReplicaSet;
 use gridkv_core::error::Error;
 
-use super::control::CONTROL_CORE;
 use super::status::{MemberStatus, Status};
 use crate::api::handle::Handle;
+use crate::runtime::node::CONTROL_CORE;
 
 /// The number of copies that answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,20 +130,18 @@ impl Leaders {
     }
 }
 
-impl Handle {
-    /// The leader of each slot.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotApplied`] before the node knows of a topology.
-    pub(crate) async fn leaders(&self) -> Result<Leaders, Error> {
-        let find = |core: &mut crate::runtime::Runtime| {
-            let replication = core.state.core.replication.as_ref()?;
-            Some(Leaders::new(replication.state()?, replication.heard()))
-        };
-        let why = gridkv_cluster::replication::Why::NoCluster;
-        self.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })
-    }
+/// The leader of each slot.
+///
+/// # Errors
+///
+/// [`Error::NotApplied`] before the node knows of a topology.
+pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
+    let find = |core: &mut super::host::PeerHost| {
+        let replication = core.state().core.replication.as_ref()?;
+        Some(Leaders::new(replication.state()?, replication.heard()))
+    };
+    let why = gridkv_cluster::replication::Why::NoCluster;
+    handle.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })
 }
 
 /// A member that clients can connect to.

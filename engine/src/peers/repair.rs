@@ -9,8 +9,8 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
+use super::host::PeerHost;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 
 /// The state of a repair. It has succeeded when nothing is pending and there is no problem.
 #[derive(Debug, Default, Serialize)]
@@ -21,47 +21,43 @@ pub(crate) struct RepairStatus {
     problems: Vec<String>,
 }
 
-impl Handle {
-    /// Starts the repair `id` on all members that have not begun it, and returns its state.
-    pub(crate) async fn repair(&self, id: u64) -> Result<RepairStatus, Error> {
-        let state = self.cluster_state().await?;
-        let mut status = RepairStatus::default();
-        for member in state.topology.present_members() {
-            let is_own = state.own == Some(member.node());
-            let problems = if !is_own && !state.alive.contains(&member.node()) {
-                vec!["is unreachable".to_owned()]
-            } else if !is_own && member.version < VERSION_REPAIR {
-                vec!["runs an older protocol: run `gridkv repair` there".to_owned()]
-            } else if let Ok(CallAnswer::Repair(pending, problems)) =
-                self.call(member.node(), Call::Repair(id)).await
-            {
-                status.pending = status.pending.saturating_add(pending);
-                problems
-            } else {
-                vec!["does not answer".to_owned()]
-            };
-            status.problems.extend(problems.iter().map(|it| format!("{} {it}", member.name)));
-        }
-        Ok(status)
-    }
-
-    /// This node's part in the repair `id`.
-    pub(super) async fn repair_here(&self, id: u64) -> Result<CallAnswer, Error> {
-        let topology = self.cluster_state().await?.topology;
-        let repair = move |runtime: &mut Runtime| {
-            let now = runtime.state.instant();
-            runtime.state.core.replication.as_mut().map(|it| it.repair(now, id)).unwrap_or_default()
+/// Starts the repair `id` on all members that have not begun it, and returns its state.
+pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Error> {
+    let state = handle.cluster_state().await?;
+    let mut status = RepairStatus::default();
+    for member in state.topology.present_members() {
+        let is_own = state.own == Some(member.node());
+        let problems = if !is_own && !state.alive.contains(&member.node()) {
+            vec!["is unreachable".to_owned()]
+        } else if !is_own && member.version < VERSION_REPAIR {
+            vec!["runs an older protocol: run `gridkv repair` there".to_owned()]
+        } else if let Ok(CallAnswer::Repair(pending, problems)) =
+            super::calls::call(handle, member.node(), Call::Repair(id)).await
+        {
+            status.pending = status.pending.saturating_add(pending);
+            problems
+        } else {
+            vec!["does not answer".to_owned()]
         };
-        let cores = self.on_all_cores(repair).await?;
-        let obstacles = cores.iter().flat_map(|core| &core.obstacles);
-        let problems: BTreeSet<String> = obstacles
-            .filter_map(|(peer, obstacle)| {
-                Some(describe(*obstacle, &topology.by_node(*peer)?.name))
-            })
-            .collect();
-        let pending = cores.iter().map(|core| core.pending_count as u64).sum();
-        Ok(CallAnswer::Repair(pending, problems.into_iter().collect()))
+        status.problems.extend(problems.iter().map(|it| format!("{} {it}", member.name)));
     }
+    Ok(status)
+}
+
+/// This node's part in the repair `id`.
+pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallAnswer, Error> {
+    let topology = handle.cluster_state().await?.topology;
+    let repair = move |host: &mut PeerHost| {
+        let now = host.state().instant();
+        host.parts().0.core.replication.as_mut().map(|it| it.repair(now, id)).unwrap_or_default()
+    };
+    let cores = handle.on_all_cores(repair).await?;
+    let obstacles = cores.iter().flat_map(|core| &core.obstacles);
+    let problems: BTreeSet<String> = obstacles
+        .filter_map(|(peer, obstacle)| Some(describe(*obstacle, &topology.by_node(*peer)?.name)))
+        .collect();
+    let pending = cores.iter().map(|core| core.pending_count as u64).sum();
+    Ok(CallAnswer::Repair(pending, problems.into_iter().collect()))
 }
 
 fn describe(obstacle: Obstacle, peer: &str) -> String {

@@ -5,7 +5,7 @@ use gridkv_core::replication::{Replication, ReplicationOutput};
 use gridkv_core::shards::Shards;
 
 use super::control;
-use crate::runtime::Runtime;
+use super::host::PeerHost;
 
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
@@ -14,14 +14,14 @@ pub(crate) enum Undelivered {
     Command(u64),
 }
 
-impl Runtime {
+impl PeerHost {
     /// Handles events on links, and runs due work, until there is none left. Returns whether there was
     /// any.
     pub(crate) fn turn_cluster(&mut self) -> bool {
-        if !self.state.is_replicated() {
+        if !self.state().is_replicated() {
             return false;
         }
-        let now = self.state.time();
+        let now = self.state().time();
         let mut has_work = self.turn_links(now);
         // Clients that get their replies may send more requests.
         while self.tell_machine(now, |replication, shards| replication.turn(now, shards))
@@ -29,8 +29,8 @@ impl Runtime {
         {
             has_work = true;
         }
-        if let Some(cluster) = &mut self.state.cluster {
-            cluster.links.flush(&mut self.server.ring, now.wall);
+        if let (_, Some(cluster), ring) = self.peer_parts() {
+            cluster.links.flush(ring, now.wall);
         }
         has_work
     }
@@ -42,7 +42,7 @@ impl Runtime {
         now: Now,
         tell: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
-        let result = self.state.core.replicate(tell);
+        let result = self.parts().0.core.replicate(tell);
         self.drain(now);
         result
     }
@@ -50,7 +50,7 @@ impl Runtime {
     /// Carries out one output. Returns a message that could not be sent, which the machine is told
     /// after all outputs.
     pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
-        let cluster = self.state.cluster.as_mut().expect("the node is in a cluster");
+        let cluster = self.cluster_mut();
         match output {
             ReplicationOutput::Ask { to, ask, mutation } => {
                 let is_sent = cluster.links.send(to, ask, &mutation);
@@ -69,17 +69,17 @@ impl Runtime {
             ReplicationOutput::Traced(span) => self.note_span(&span),
             ReplicationOutput::Filled(filled) => {
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.state.node, |core| core.on_filled(filled));
+                let _ = control::try_post(&self.state().node, |core| core.on_filled(filled));
             }
             ReplicationOutput::Settled(settled) => {
-                let (core, core_count) = (self.state.id, self.state.node.ports.len());
+                let (core, core_count) = (self.state().id, self.state().node.ports.len());
                 let told = move |control: &mut Self| control.on_settled(core, core_count, settled);
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.state.node, told);
+                let _ = control::try_post(&self.state().node, told);
             }
             ReplicationOutput::DataLossSuspected(store) => {
                 // Repeated if the mailbox is full.
-                let _ = control::try_post(&self.state.node, move |core| {
+                let _ = control::try_post(&self.state().node, move |core| {
                     core.on_data_loss_suspected(store);
                 });
             }
@@ -91,10 +91,10 @@ impl Runtime {
                          acknowledged: what none of them has is lost"
                     );
                 }
-                let (core, core_count) = (self.state.id, self.state.node.ports.len());
+                let (core, core_count) = (self.state().id, self.state().node.ports.len());
                 // Repeated if the mailbox is full.
                 let told = move |control: &mut Self| control.on_caught_up(core, core_count);
-                let _ = control::try_post(&self.state.node, told);
+                let _ = control::try_post(&self.state().node, told);
             }
         }
         None

@@ -11,8 +11,8 @@ use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
+use super::host::PeerHost;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 use crate::telemetry::metrics::Totals;
 
 /// Time after which a report says nothing any more.
@@ -42,54 +42,54 @@ impl Reports {
     }
 }
 
-impl Handle {
-    /// Asks all members that answer how they are.
-    pub(crate) async fn ask_others(&self) -> Result<(), Error> {
-        let cluster_state = self.cluster_state().await?;
-        let begun = Instant::now();
-        let others =
-            cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
-        let others = others.filter(|it| it.version >= VERSION_REPORTS);
-        let mut reports = BTreeMap::new();
-        for member in others.filter(|it| cluster_state.alive.contains(&it.node())) {
-            if begun.elapsed() > ROUND_MAX {
-                break;
-            }
-            if let Ok(CallAnswer::Report(report)) = self.call(member.node(), Call::Report).await {
-                reports.insert(member.name.clone(), (Instant::now(), report));
-            }
+/// Asks all members that answer how they are.
+pub(crate) async fn ask_others(handle: &Handle) -> Result<(), Error> {
+    let cluster_state = handle.cluster_state().await?;
+    let begun = Instant::now();
+    let others =
+        cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
+    let others = others.filter(|it| it.version >= VERSION_REPORTS);
+    let mut reports = BTreeMap::new();
+    for member in others.filter(|it| cluster_state.alive.contains(&it.node())) {
+        if begun.elapsed() > ROUND_MAX {
+            break;
         }
-        let is_member =
-            |name: &String| cluster_state.topology.members.iter().any(|it| it.name == *name);
-        let mut known = self.node().reports.others.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|name, _| is_member(name));
-        known.extend(reports);
-        Ok(())
+        if let Ok(CallAnswer::Report(report)) =
+            super::calls::call(handle, member.node(), Call::Report).await
+        {
+            reports.insert(member.name.clone(), (Instant::now(), report));
+        }
     }
+    let is_member =
+        |name: &String| cluster_state.topology.members.iter().any(|it| it.name == *name);
+    let mut known = handle.node().reports().others.lock().unwrap_or_else(PoisonError::into_inner);
+    known.retain(|name, _| is_member(name));
+    known.extend(reports);
+    Ok(())
+}
 
-    /// What this node says of itself.
-    pub(crate) async fn report(&self) -> Result<Report, Error> {
-        let look = |runtime: &mut Runtime| {
-            let shards = &runtime.state.core.shards;
-            (shards.iter().any(Shard::has_failed), shards.fullness())
-        };
-        let cores = self.on_all_cores(look).await?;
-        let mut troubles = Vec::new();
-        let stopped = self.stopped_cores();
-        if !stopped.is_empty() {
-            troubles.push(format!("stopped cores: {stopped:?}"));
-        }
-        if cores.iter().any(|(has_failed, _)| *has_failed) {
-            troubles.push("a log has failed: restart it".to_owned());
-        }
-        troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
-        troubles.extend(self.node().snapshots.upload_trouble());
-        let totals = Totals::collect(self).await?;
-        let free_bytes = self.node().snapshots.free_bytes();
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a rate")]
-        let per_second = totals.all.per_second.commands.max(0.0) as u64;
-        let times = &self.node().reports.times;
-        let times = [0, 1].map(|at| times[at].load(Ordering::Relaxed));
-        Ok(Report { troubles, per_second, times, free_bytes })
+/// What this node says of itself.
+pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
+    let look = |host: &mut PeerHost| {
+        let shards = &host.state().core.shards;
+        (shards.iter().any(Shard::has_failed), shards.fullness())
+    };
+    let cores = handle.on_all_cores(look).await?;
+    let mut troubles = Vec::new();
+    let stopped = handle.stopped_cores();
+    if !stopped.is_empty() {
+        troubles.push(format!("stopped cores: {stopped:?}"));
     }
+    if cores.iter().any(|(has_failed, _)| *has_failed) {
+        troubles.push("a log has failed: restart it".to_owned());
+    }
+    troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
+    troubles.extend(handle.node().snapshots.upload_trouble());
+    let totals = Totals::collect(handle).await?;
+    let free_bytes = handle.node().snapshots.free_bytes();
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a rate")]
+    let per_second = totals.all.per_second.commands.max(0.0) as u64;
+    let times = &handle.node().reports().times;
+    let times = [0, 1].map(|at| times[at].load(Ordering::Relaxed));
+    Ok(Report { troubles, per_second, times, free_bytes })
 }

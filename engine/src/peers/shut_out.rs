@@ -14,9 +14,9 @@ use gridkv_cluster::topology::agreement::Tag;
 use gridkv_core::error::Error;
 
 use super::control::{Control, ControlContext};
+use super::host::PeerHost;
 use super::state_writer;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 
 /// The file in the data directory with the keys, one in each line.
 const FILE: &str = "revoked_keys";
@@ -48,27 +48,25 @@ fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
     state_writer::write_durably(&directory.join(FILE), text.as_bytes())
 }
 
-impl Handle {
-    /// Shuts out the owner of a key from this node, for good. Blocks while that is written to disk.
-    ///
-    /// # Errors
-    ///
-    /// When a core has stopped.
-    pub(super) async fn shut_out(&self, key: PublicKey) -> Result<(), Error> {
-        self.on_all_cores(move |runtime: &mut Runtime| runtime.shut_out(key)).await?;
-        let directory = self.node().cluster.as_ref().map(|cluster| cluster.directory().to_owned());
-        if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
-            tracing::error!(%error, "a revoked key is not on disk: it is let in again after a restart");
-        }
-        tracing::warn!(%key, "a key is revoked: its owner is shut out from this node");
-        Ok(())
+/// Shuts out the owner of a key from this node, for good. Blocks while that is written to disk.
+///
+/// # Errors
+///
+/// When a core has stopped.
+pub(super) async fn shut_out(handle: &Handle, key: PublicKey) -> Result<(), Error> {
+    handle.on_all_cores(move |host: &mut PeerHost| host.shut_out(key)).await?;
+    let directory = handle.node().cluster_node().map(|cluster| cluster.directory().to_owned());
+    if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
+        tracing::error!(%error, "a revoked key is not on disk: it is let in again after a restart");
     }
+    tracing::warn!(%key, "a key is revoked: its owner is shut out from this node");
+    Ok(())
 }
 
-impl Runtime {
+impl PeerHost {
     fn shut_out(&mut self, key: PublicKey) {
-        let now = self.state.instant();
-        let Some(cluster) = &mut self.state.cluster else { return };
+        let now = self.state().instant();
+        let Some(cluster) = self.peer_parts().1 else { return };
         cluster.links.shut_out(key);
         if let Some(control) = &mut cluster.control {
             // The order itself proposes it first.

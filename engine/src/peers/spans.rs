@@ -9,20 +9,20 @@
 use gridkv_cluster::NodeId;
 use gridkv_core::replication::traces::{Part, Span};
 
-use crate::runtime::Runtime;
+use super::host::PeerHost;
 
 const TARGET: &str = "gridkv::trace";
 
-impl Runtime {
+impl PeerHost {
     /// Logs a part of a traced operation.
     pub(super) fn note_span(&self, span: &Span) {
         let state =
-            self.state.core.replication.as_ref().and_then(|replication| replication.state());
+            self.state().core.replication.as_ref().and_then(|replication| replication.state());
         let name = |node: Option<NodeId>| -> &str {
             let member = state.zip(node).and_then(|(state, node)| state.topology.by_node(node));
             member.map_or("a former member", |member| &member.name)
         };
-        let links = self.state.cluster.as_ref().map(|cluster| &cluster.links);
+        let links = self.cluster().map(|cluster| &cluster.links);
         let (Span { name: what, took, end, .. }, key) = (span, span.key.escape_ascii());
         let what = match span.part {
             Part::Whole(_) => format!("{what} {end}"),
@@ -35,10 +35,9 @@ impl Runtime {
         let operation = format_args!("{:012x}", span.operation.0);
         tracing::info!(target: TARGET, %operation, %key, ?took, "{what}");
         #[cfg(feature = "otlp")]
-        if let Some(cluster) = &self.state.node.cluster
-            && let Some(collector) = &cluster.collector
+        if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {
-            let ago = self.state.time().at.saturating_since(span.began);
+            let ago = self.state().time().at.saturating_since(span.began);
             let own = state.and_then(|state| state.own).unwrap_or(NodeId(0));
             collector.send(span, ago, own);
         }

@@ -21,16 +21,14 @@ use gridkv_storage::disk::is_no_room;
 use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::control::{CONTROL_CORE, Control, ControlSetup};
+use super::control::{Control, ControlSetup};
 use super::links::{Links, random};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
 use super::{Cluster, coordinator_config, identity_files, shut_out, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, wrong};
-
-#[cfg(feature = "otlp")]
-use crate::telemetry::otlp::Collector;
+use crate::runtime::node::CONTROL_CORE;
 
 /// This file exists while the node may have acknowledged writes that are not on disk yet. If it exists
 /// at a start, the node was killed in such a state.
@@ -60,9 +58,6 @@ pub(crate) struct ClusterNode {
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
     conflict: AtomicBool,
-    /// Takes the spans of traced operations.
-    #[cfg(feature = "otlp")]
-    pub(super) collector: Option<Collector>,
     /// Whether another member answers, which has to be told when this node stops.
     is_accompanied: AtomicBool,
     /// The number of the node's store. Losses of data, each of which changes it, are counted in the
@@ -114,11 +109,6 @@ impl ClusterNode {
         let mut member = member(options, &local.identity, address, shard_count, store);
         member.clients = clients(config, listen_address, address);
         tracing::info!(id = %local.identity.id(), name = member.name, %address, "cluster node");
-        #[cfg(feature = "otlp")]
-        let collector = (!options.otlp.is_empty())
-            .then(|| Collector::start(&options.otlp, &member.name))
-            .transpose()
-            .map_err(|problem| wrong("otlp", &problem))?;
         let node = Self {
             local: Arc::new(local),
             carrier: Mutex::new(Some(carrier)),
@@ -129,8 +119,6 @@ impl ClusterNode {
             file: path.join(TOPOLOGY),
             datagrams: Mutex::new(Some(datagrams)),
             conflict: AtomicBool::new(false),
-            #[cfg(feature = "otlp")]
-            collector,
             is_accompanied: AtomicBool::new(false),
             store: AtomicU64::new(store),
         };

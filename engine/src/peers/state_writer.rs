@@ -102,7 +102,7 @@ fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node
         let Some(node) = node.upgrade() else { return };
         // If the control core's mailbox is full, it has its next turn at once, and checks by
         // itself.
-        control::try_post(&node, crate::runtime::Runtime::poll_state_writer);
+        control::try_post(&node, super::host::PeerHost::poll_state_writer);
     }
 }
 

@@ -14,11 +14,11 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
-use super::control::CONTROL_CORE;
+use super::host::PeerHost;
 use super::peers::{Figures, PeerFigures, Traffic};
 use super::redis_view::Leaders;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
+use crate::runtime::node::CONTROL_CORE;
 
 /// One member, as this node sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -165,14 +165,14 @@ impl Status {
         let cores = handle.on_all_cores(core_status).await?;
         let control = handle.on_core(CONTROL_CORE, control_status).await?;
         let node = handle.node();
-        let name = node.cluster.as_ref().map_or("", |cluster| cluster.name());
+        let name = node.cluster_node().map_or("", |cluster| cluster.name());
         let mut figures = Figures::default();
         for core in &cores {
             figures.add(&core.figures);
         }
         let mut status = Self {
             node: name.to_owned(),
-            cluster: node.cluster.as_ref().map(|_| node.config.cluster.name.clone()),
+            cluster: node.cluster_node().map(|_| node.config.cluster.name.clone()),
             epoch: 0,
             protocol: 0,
             replicas: 1,
@@ -346,12 +346,13 @@ const fn state_name(state: State) -> &'static str {
     }
 }
 
-fn core_status(runtime: &mut Runtime) -> CoreStatus {
-    let shards = runtime.state.core.shards.iter().map(|shard| {
+fn core_status(host: &mut PeerHost) -> CoreStatus {
+    let (state, cluster, ring) = host.peer_parts();
+    let shards = state.core.shards.iter().map(|shard| {
         let stats = shard.stats();
         ShardStatus {
             shard: shard.index(),
-            core: runtime.state.id,
+            core: state.id,
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
             promises: shard.promise_count(),
@@ -370,11 +371,9 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
         compared: BTreeMap::new(),
         peers: BTreeMap::new(),
         lacking: 0,
-        now: runtime.state.instant(),
+        now: state.instant(),
     };
-    let (Some(replication), Some(cluster)) =
-        (&runtime.state.core.replication, &runtime.state.cluster)
-    else {
+    let (Some(replication), Some(cluster)) = (&state.core.replication, cluster) else {
         return status;
     };
     let coordinator = replication.coordinator();
@@ -394,21 +393,21 @@ fn core_status(runtime: &mut Runtime) -> CoreStatus {
     figures.handed_over = replication.handed_count();
     figures.comparisons = replication.comparison_stats();
     cluster.links.count(figures);
-    status.peers = cluster.links.figures(&mut runtime.server.ring);
+    status.peers = cluster.links.figures(ring);
     status
 }
 
-fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
-    let cluster = runtime.state.cluster.as_ref()?;
+fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
+    let cluster = host.cluster()?;
     let control = cluster.control.as_ref()?;
     let datagrams = control.seal.stats();
     let impostors = control.member.swim().stats().impostor_packet_count;
     let mut own = control.member.swim().members();
     let own = own.next().map_or(0, |own| own.id.0);
     let cluster_state = control.member.state().cloned();
-    let now = runtime.state.instant();
+    let now = host.state().instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = runtime.state.core.replication.as_ref().map(|replication| replication.heard());
+    let heard = host.state().core.replication.as_ref().map(|replication| replication.heard());
     Some(ControlStatus {
         leaders: cluster_state
             .as_ref()
@@ -433,8 +432,8 @@ fn control_status(runtime: &mut Runtime) -> Option<ControlStatus> {
 }
 
 /// The reason why this node, which should be in a cluster, is not in it.
-pub(crate) fn why_no_member(runtime: &mut Runtime) -> Option<String> {
-    let control = runtime.state.cluster.as_ref()?.control.as_ref()?;
+pub(crate) fn why_no_member(host: &mut PeerHost) -> Option<String> {
+    let control = host.cluster()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {
         return Some(format!("not let into the cluster: {refusal}"));
@@ -443,7 +442,7 @@ pub(crate) fn why_no_member(runtime: &mut Runtime) -> Option<String> {
         return Some("listening for a live cluster before one is formed".to_owned());
     }
     let is_member = member.state().is_some_and(|state| state.own.is_some());
-    let trouble = runtime.state.cluster.as_ref().and_then(|cluster| cluster.links.trouble());
+    let trouble = host.cluster().and_then(|cluster| cluster.links.trouble());
     (!is_member).then(|| match trouble {
         Some(trouble) => format!("not a member of the cluster yet: {trouble}"),
         None => "not a member of the cluster yet".to_owned(),

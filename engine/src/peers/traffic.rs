@@ -11,36 +11,25 @@ use gridkv_cluster::wire::preamble::{self, Preamble};
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime};
 use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::reply_to::LinkId;
-use gridkv_net::ring::{ConnectionId, DataRing, Received};
+use gridkv_net::ring::{DataRing, Received};
 
-use super::control::CONTROL_CORE;
+use super::LinkEvent;
+use super::host::{self, PeerHost};
 use super::links::{Change, Links};
 use super::start::ClusterNode;
-use crate::runtime::Runtime;
-use crate::runtime::mailbox::Message;
+use crate::runtime::node::CONTROL_CORE;
 
-/// An event on a peer's connection.
-#[derive(Debug)]
-pub(crate) enum LinkEvent {
-    /// Data has arrived.
-    Received(Received),
-    /// The peer has closed its end, or is gone.
-    Ended(ConnectionId),
-    /// Queued data has left.
-    Sent,
-}
-
-impl Runtime {
+impl PeerHost {
     /// The connections to peers, and the ring that carries their data.
     fn links(&mut self) -> (&mut Links, &mut DataRing) {
-        let cluster = self.state.cluster.as_mut().expect("the node is in a cluster");
-        (&mut cluster.links, &mut self.server.ring)
+        let (_, cluster, ring) = self.peer_parts();
+        (&mut cluster.expect("the node is in a cluster").links, ring)
     }
 
     /// Handles events of the data ring. Returns whether there were any.
     pub(super) fn turn_links(&mut self, now: Now) -> bool {
-        let events = std::mem::take(&mut self.state.link_events);
-        let ready = std::mem::take(&mut self.state.ready);
+        let events = std::mem::take(&mut self.cluster_mut().events);
+        let ready = std::mem::take(&mut self.cluster_mut().ready);
         let has_work = !events.is_empty() || !ready.is_empty();
         for event in events {
             match event {
@@ -55,21 +44,20 @@ impl Runtime {
         }
         if let Some(address) = self.links().0.duplicate_at.take() {
             // A full mailbox drops the message: the two nodes meet again.
-            let ask = Message::Call(Box::new(move |runtime| runtime.ask_duplicate(address)));
-            let _ = self.state.node.ports[CONTROL_CORE].try_post(ask);
+            let ask = host::message(move |host| host.ask_duplicate(address));
+            let _ = self.state().node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {
             // As above: the peer dials again.
-            let hear =
-                Message::Call(Box::new(move |runtime| runtime.hear_of_cluster(address, epoch)));
-            let _ = self.state.node.ports[CONTROL_CORE].try_post(hear);
+            let hear = host::message(move |host| host.hear_of_cluster(address, epoch));
+            let _ = self.state().node.ports[CONTROL_CORE].try_post(hear);
         }
         for token in &ready {
             let (links, ring) = self.links();
             let change = links.on_ready(ring, LinkId(*token), now.at);
             self.on_change(now, change);
         }
-        let control = self.state.cluster.as_ref().and_then(|cluster| cluster.control.as_ref());
+        let control = self.cluster().and_then(|cluster| cluster.control.as_ref());
         let is_due = |at: Instant| at <= now.at;
         if control.is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
             self.with_control(|control, context| control.turn(context, &ready));
@@ -238,20 +226,20 @@ impl Runtime {
 
     /// Takes over a connection of a peer that wants a shard of this core.
     pub(crate) fn adopt_peer(&mut self, socket: OwnedFd, address: SocketAddr, target: u16) {
-        let now = self.state.instant();
-        if let Some(cluster) = &mut self.state.cluster {
-            cluster.links.adopt(&mut self.server.ring, socket, address, target, now);
+        let now = self.state().instant();
+        if let (_, Some(cluster), ring) = self.peer_parts() {
+            cluster.links.adopt(ring, socket, address, target, now);
         }
     }
 
     /// Handles a new state of the cluster from the control core.
     pub(crate) fn on_cluster_state(&mut self, cluster_state: ClusterState) {
-        if !self.state.is_replicated() {
+        if !self.state().is_replicated() {
             return;
         }
-        let now = self.state.time();
-        let own = self.state.core.shards.ends();
-        if let Some(store) = self.state.node.cluster.as_ref().map(ClusterNode::store) {
+        let now = self.state().time();
+        let own = self.state().core.shards.ends();
+        if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
         self.links().0.set_topology(&cluster_state, own);
@@ -261,22 +249,22 @@ impl Runtime {
         });
         self.tell_failing(now);
         // Messages must reach a member from the moment it is considered alive.
-        self.state.routing.is_due = true;
+        self.parts().0.routing.is_due = true;
     }
 
     /// Computes tokens with the cluster's key from now on. A node that joins has served no keys
     /// before.
     fn take_token_key(&mut self, token_key: &TokenKey) {
-        if token_key == self.state.core.shards.token_key() {
+        if token_key == self.state().core.shards.token_key() {
             return;
         }
-        if !self.state.core.shards.rekey(token_key) {
+        if !self.parts().0.core.shards.rekey(token_key) {
             tracing::error!(
                 "the node holds keys from before it joined the cluster: it stops, and places them \
                  with the cluster's token key when it is started again"
             );
-            return self.state.node.shutdown_requested.store(true, Ordering::Release);
+            return self.state().node.shutdown_requested.store(true, Ordering::Release);
         }
-        self.state.node.token_keys.join(token_key);
+        self.state().node.token_keys.join(token_key);
     }
 }

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::identity::{Identity, Local, Peer};
+use gridkv_cluster::identity::{Local, Peer};
 use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_net::transport::{
     Datagrams, Encryption, Endpoint, Options, Registry, Streams, send_preamble,
@@ -15,7 +15,7 @@ use super::link::Link;
 use crate::config::{ClusterConfig, ClusterSecurity};
 use crate::error::{OpenError, wrong};
 use crate::runtime::sockets::listen::{failure, once_free};
-use crate::runtime::sockets::tls::Nodes;
+use crate::runtime::sockets::tls::{Nodes, nodes};
 
 /// How the links of a node's cores reach peers.
 #[derive(Clone)]
@@ -106,15 +106,4 @@ impl Carrier {
             Err("somebody is between the nodes: TLS was begun with another key".to_owned())
         }
     }
-}
-
-#[cfg(feature = "tls")]
-#[expect(clippy::unnecessary_wraps, reason = "without TLS it fails")]
-fn nodes(identity: &Identity) -> Result<Nodes, OpenError> {
-    Ok(Nodes::new(identity.secret(), &identity.public().0))
-}
-
-#[cfg(not(feature = "tls"))]
-fn nodes(_: &Identity) -> Result<Nodes, OpenError> {
-    Err(wrong("cluster_security", "this program was built without TLS"))
 }

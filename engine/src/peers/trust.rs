@@ -19,12 +19,12 @@ use gridkv_cluster::identity::{
 use gridkv_cluster::model::MemberId;
 
 use super::control::{Control, ControlContext};
+use super::host::PeerHost;
 use super::identity_files;
 use super::start::ClusterNode;
 use crate::api::handle::Handle;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
 use crate::error::{OpenError, wrong};
-use crate::runtime::Runtime;
 use crate::runtime::executor::Urgency;
 use crate::runtime::node::Node;
 
@@ -143,7 +143,7 @@ pub(crate) async fn trusting(
     let (sender, trusting) = oneshot::async_channel();
     let (node, options) = (Arc::clone(node), options.clone());
     let derive = move || {
-        let cluster = node.cluster.as_ref().ok_or_else(|| "this node is in no cluster".to_owned());
+        let cluster = node.cluster_node().ok_or_else(|| "this node is in no cluster".to_owned());
         // Nobody waits for it when the client is gone.
         let _ = sender.send(cluster.and_then(|cluster| cluster.trusting(&options)));
     };
@@ -189,12 +189,12 @@ impl ClusterNode {
     }
 }
 
-impl Runtime {
+impl PeerHost {
     /// Trusts other keys from now on.
     pub(crate) fn trust(&mut self, local: &Arc<Local>) {
-        let now = self.state.instant();
-        let probe_interval = self.state.node.config.cluster.probe_interval;
-        let Some(cluster) = &mut self.state.cluster else { return };
+        let now = self.state().instant();
+        let probe_interval = self.state().node.config.cluster.probe_interval;
+        let Some(cluster) = self.peer_parts().1 else { return };
         cluster.links.trust(local);
         let Some(control) = &mut cluster.control else { return };
         let before = std::mem::replace(&mut control.local, Arc::clone(local));
@@ -219,8 +219,8 @@ impl Control {
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
         let handle = Handle::of_command(context.node);
         context.tasks.spawn_quietly(Urgency::Background, async move {
-            let end = move |runtime: &mut Runtime| {
-                if let Some(cluster) = &mut runtime.state.cluster {
+            let end = move |host: &mut PeerHost| {
+                if let Some(cluster) = host.peer_parts().1 {
                     cluster.links.keep_only(&proven);
                 }
             };

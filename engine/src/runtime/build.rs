@@ -7,12 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use gridkv_cluster::ShardRange;
-use gridkv_core::account::Unread;
 use gridkv_core::error::Outcome;
 use gridkv_core::machine::{Core, Setup};
 use gridkv_core::pubsub::changed::ChangedKeys;
-#[cfg(feature = "node")]
-use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::views::{RemovalListener, ViewOptions};
 use gridkv_net::ring::DataRing;
@@ -28,79 +25,47 @@ use crate::runtime::cpus;
 use crate::runtime::data::Data;
 use crate::runtime::node::Node;
 use crate::runtime::node::RING;
+use crate::runtime::plugin::Driver;
 use crate::runtime::routing::Routing;
+use crate::runtime::state::CoreState;
 use crate::runtime::tasks::Tasks;
-use crate::runtime::{CoreState, Runtime};
-use crate::server::Server;
-#[cfg(feature = "node")]
-use crate::server::feed::Feed;
-#[cfg(feature = "node")]
-use crate::server::session::ParsedRequests;
 use crate::telemetry::counters::Counters;
-use crate::telemetry::hot_keys::HotKeys;
 use crate::telemetry::rates::Rates;
-#[cfg(feature = "node")]
-use crate::telemetry::requests::latencies::Latencies;
-use crate::telemetry::requests::slowlog::Slowlog;
 use crate::telemetry::turns::Turns;
 use crate::telemetry::waits::Queues;
 
 /// Builds everything that a core owns, on its own thread.
-pub(super) fn build_core(
+pub(super) fn build_core<D: Driver>(
     id: usize,
     node: &Arc<Node>,
     listeners: Vec<OwnedFd>,
     registry: &Registry,
     data: Option<&Data>,
-) -> Result<Runtime, OpenError> {
+) -> Result<D, OpenError> {
     let (mut ring, io) = open_io(id, node)?;
-    #[cfg(feature = "node")]
-    assert_eq!(listeners.len(), node.client_listeners.len(), "each listener has its socket");
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
     let mut core =
         core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
-    #[cfg(feature = "node")]
-    let cluster = node.cluster.as_ref().map(|cluster| cluster.core(&node.config, id, &mut ring));
-    let unread = Unread::default();
     let now = Instant::now();
     let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
     let state = CoreState {
         id,
         node: Arc::clone(node),
         routing: Routing::new(id, &core, &node.pubsub),
-        #[cfg(feature = "node")]
-        feed: Feed::new(id, Arc::clone(&node.pubsub.directory), core.effort().clone()),
         core,
-        #[cfg(feature = "node")]
-        cluster: cluster.transpose()?.map(Box::new),
-        ready: Vec::new(),
-        #[cfg(feature = "node")]
-        link_events: Vec::new(),
-        kept: Default::default(),
-        unread: unread.clone(),
         io,
         settings: node.config.clone(),
-        paused: None,
-        #[cfg(feature = "node")]
-        scripts: ScriptCache::default(),
         counters: Counters::default(),
-        #[cfg(feature = "node")]
-        latencies: Latencies::new(now),
         queues: Queues::new(now),
         rates: Rates::new(now),
-        hot_keys: HotKeys::new(now),
-        slowlog: Slowlog::default(),
-        slow_at: None,
         tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
         turns,
         now,
         mail_at: now,
-        #[cfg(feature = "node")]
-        batch: ParsedRequests::new(),
     };
-    Ok(Runtime { state, server: Server::new(ring, unread) })
+    D::new(state, ring)
 }
 
 /// A core's ways to its sockets and to its disk.
@@ -139,7 +104,7 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         shards,
         waiting_bytes_max: config.waiting_limit,
         clock: Rc::new(SystemClock),
-        replication: node.replication(),
+        replication: node.cluster.map(|cluster| cluster.replication(config)),
     });
     core.replicate(|replication, _| replication.set_trace_sample(config.cluster.trace_sample));
     for shard in core.shards.iter_mut() {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use gridkv_net::ring::{Completed, Event, Wait};
+use gridkv_net::ring::{Completed, DataRing, Event, Wait};
 use gridkv_storage::disk::Submission;
 
-use super::{CoreState, Runtime};
+use super::state::CoreState;
 
 impl CoreState {
     /// Handles the end of a disk operation.
@@ -15,45 +15,33 @@ impl CoreState {
         // given only the operations of this port, so this is the end of one of them.
         unsafe { self.io.complete(completed.token(), completed.result()) };
     }
-}
-
-impl Runtime {
     /// Submits the stores' disk operations to the ring.
-    pub(crate) fn submit_io(&mut self) {
-        self.state.io.run_threads();
-        while let Some(Submission { entry, token }) = self.state.io.next_submission() {
+    pub(crate) fn submit_io(&mut self, ring: &mut DataRing) {
+        self.io.run_threads();
+        while let Some(Submission { entry, token }) = self.io.next_submission() {
             // SAFETY: the memory that the entry points to stays in the port until `complete` is
             // called with the token, which only happens for `Event::Completed`; a port that is
             // dropped earlier never frees it. The ring is dropped before the port, with this core.
-            unsafe { self.server.ring.submit(entry, token) };
-        }
-    }
-
-    /// Lets the disk begin before replies are sent. In one submission with the sends, the kernel would hold the
-    /// writes back until it has done all of those, which takes as long as a commit.
-    pub(super) fn start_io(&mut self) {
-        if self.state.io.has_submissions() && self.server.has_work() {
-            self.submit_io();
-            self.server.ring.submit_queued();
+            unsafe { ring.submit(entry, token) };
         }
     }
 
     /// Waits until the kernel has finished all disk operations.
-    pub(crate) fn finish_io(&mut self) {
+    pub(crate) fn finish_io(&mut self, ring: &mut DataRing) {
         loop {
-            self.state.io.reap_threads();
-            self.submit_io();
-            if self.state.io.in_flight() == 0 {
+            self.io.reap_threads();
+            self.submit_io(ring);
+            if self.io.in_flight() == 0 {
                 return;
             }
-            if let Err(error) = self.server.ring.turn(Wait::AtMost(Duration::from_millis(100))) {
+            if let Err(error) = ring.turn(Wait::AtMost(Duration::from_millis(100))) {
                 tracing::error!(%error, "operations of the disk are given up");
                 return;
             }
-            while let Some(event) = self.server.ring.next_event() {
+            while let Some(event) = ring.next_event() {
                 match event {
-                    Event::Completed(completed) => self.state.on_completed(completed),
-                    Event::Received(received) => self.server.ring.recycle(received),
+                    Event::Completed(completed) => self.on_completed(completed),
+                    Event::Received(received) => ring.recycle(received),
                     // The core ends, and its clients with it.
                     _ => {}
                 }

@@ -18,11 +18,11 @@ use gridkv_net::ring::Wait;
 use super::executor::{self, Watched};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
-use super::{CoreState, Runtime};
+use super::plugin::{Driver, DriverEvent};
+use super::routing;
+use super::state::CoreState;
 use crate::config::Idle;
 use crate::runtime::spin::{self, AdaptiveSpin};
-#[cfg(feature = "node")]
-use crate::server::accept::ClientSocket;
 use crate::telemetry::turns::{Phase, Watch};
 
 /// Interval at which timers are checked.
@@ -49,8 +49,8 @@ const EXPIRY_BUDGET_TURN: usize = 256;
 /// A turn that has taken this long searches no further piece.
 const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
 
-struct Pump<'a> {
-    runtime: &'a mut Runtime,
+struct Pump<'a, D> {
+    driver: &'a mut D,
     mailbox: &'a Mailbox,
     /// Messages about keys that came while the disk queue was full: they go first when there is room. Other
     /// messages are handled at once, since answers make room, and a core that waits can still be asked for
@@ -91,14 +91,14 @@ pub(crate) struct Alarms {
 /// When an invariant of the core does not hold, or the kernel has lost its ring. The caller ends
 /// the core.
 pub(crate) async fn run(
-    runtime: &mut Runtime,
+    driver: &mut impl Driver,
     mailbox: &Mailbox,
     alarms: Alarms,
     host: Option<Rc<Host>>,
 ) {
-    let next_tick = runtime.state.now + TICK;
+    let next_tick = driver.state().now + TICK;
     let mut pump = Pump {
-        runtime,
+        driver,
         mailbox,
         put_off: VecDeque::new(),
         activity: executor::watch(alarms.activity),
@@ -115,26 +115,26 @@ pub(crate) async fn run(
         looks_since: None,
     };
     let mut wait = Wait::No;
-    while !pump.runtime.state.node.quit.load(Ordering::Acquire) {
+    while !pump.driver.state().node.quit.load(Ordering::Acquire) {
         let is_busy = pump.turn(wait);
-        if pump.runtime.state.tasks.are_running() || pump.host.is_some() {
+        if pump.driver.state().tasks.are_running() || pump.host.is_some() {
             pump.run_tasks(is_busy).await;
             wait = Wait::No;
         } else {
             wait = pump.choose_wait(is_busy);
         }
     }
-    let state = &pump.runtime.state;
+    let state = pump.driver.state();
     state.node.ports[state.id].set_closing();
     pump.finish();
 }
 
-impl Pump<'_> {
+impl<D: Driver> Pump<'_, D> {
     /// Runs one turn. Returns whether there is more to do at once.
     fn turn(&mut self, wait: Wait) -> bool {
-        self.runtime.submit_io();
-        let Runtime { state, server } = &mut *self.runtime;
-        let turned = server.ring.turn(wait);
+        let (state, ring) = self.driver.parts();
+        state.submit_io(ring);
+        let turned = ring.turn(wait);
         let bell = state.node.ports[state.id].bell();
         bell.wake_up();
         turned.expect("the kernel knows the ring");
@@ -147,13 +147,9 @@ impl Pump<'_> {
             submitting = state.now.saturating_duration_since(self.ended_at);
             turns.note(Phase::Kernel, submitting);
         }
-        #[cfg(feature = "node")]
-        state.latencies.begin_turn(state.now);
         let mut watch = Watch::start(state.now);
         state.read_wall_clock();
-        state.take_samples();
-        let has_served = server.handle_events(state);
-        let has_served = server.serve_ready(state) || has_served;
+        let has_served = self.driver.serve();
         watch.lap(&turns, Phase::Clients, has_served);
         let taken = self.take_messages();
         let has_done = self.take_done();
@@ -162,28 +158,27 @@ impl Pump<'_> {
         watch.lap(&turns, Phase::Timers, has_ticked);
         // The stores come between, so that messages of peers are written together with those of
         // clients, and answers that are durable by then leave in the same frame.
-        let has_turned = self.runtime.turn_cluster();
+        let has_turned = self.driver.serve_peers();
         watch.lap(&turns, Phase::Cluster, has_turned);
-        let has_run = self.runtime.turn_stores();
-        watch.lap(&turns, Phase::Stores, has_run || self.runtime.state.core.shards.have_logs());
-        let has_turned = self.runtime.turn_cluster() || has_turned;
+        let has_run = self.run_stores();
+        watch.lap(&turns, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
+        let has_turned = self.driver.serve_peers() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
-        self.runtime.start_io();
-        self.runtime.show_changes();
+        self.start_io();
+        self.driver.parts().0.show_changes();
         let is_behind = self.send();
         // Clients that have got room meanwhile may have written, and no further turn need follow.
-        self.runtime.show_changes();
-        let Runtime { state, server } = &mut *self.runtime;
+        self.driver.parts().0.show_changes();
         self.ended_at = watch.end(&turns, Phase::Replies);
-        #[cfg(feature = "node")]
-        state.latencies.end_turn(self.ended_at);
+        self.driver.handle(DriverEvent::IterationEnd(self.ended_at));
+        let is_drained = self.is_stopping && self.driver.is_drained();
+        let (state, _) = self.driver.parts();
         state.count_waits(self.ended_at);
         if has_served || taken.count > 0 || has_done || has_run || has_turned {
             let busy = submitting + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
-        if self.is_stopping
-            && server.is_drained()
+        if is_drained
             && !state.tasks.are_running()
             && state.core.is_settled()
             && self.put_off.is_empty()
@@ -197,26 +192,50 @@ impl Pump<'_> {
             || taken.has_more
             || self.expiry_left > 0
             || self.many_expired
-            || server.has_work()
             || state.tasks.have_done()
-            || state.has_more_for_subscribers()
+            || self.driver.has_work()
+            || self.has_more_for_subscribers()
     }
 
     /// Sends mail to other cores, and replies to clients. Returns whether a mailbox had no room.
     fn send(&mut self) -> bool {
-        self.runtime.route();
-        let Runtime { state, server } = &mut *self.runtime;
-        #[cfg(feature = "node")]
-        {
-            server.visit_users(state);
-            server.tell_subscribers(state);
-            server.wake_if_room(state);
-        }
+        routing::route(self.driver);
+        self.driver.handle(DriverEvent::BeforePost);
+        let (state, _) = self.driver.parts();
         let node = &state.node;
         let is_behind = state.core.post(|core, mail| node.ports[core].offer(mail));
-        #[cfg(feature = "node")]
-        server.flush(state);
+        self.driver.handle(DriverEvent::Flush);
         is_behind
+    }
+
+    /// Lets the stores write the records of this iteration. Returns whether they may have more to do.
+    fn run_stores(&mut self) -> bool {
+        let (state, _) = self.driver.parts();
+        let now = state.time();
+        let has_run = state.core.turn(now) || state.core.has_work();
+        self.driver.drain(now);
+        if has_run {
+            self.driver.handle(DriverEvent::SpaceFreed);
+        }
+        has_run
+    }
+
+    /// Submits disk writes ahead of the replies. If both were in one submission, the kernel would start the writes only
+    /// after all sends, which take as long as a commit.
+    fn start_io(&mut self) {
+        if self.driver.state().io.has_submissions() && self.driver.has_work() {
+            let (state, ring) = self.driver.parts();
+            state.submit_io(ring);
+            ring.submit_queued();
+        }
+    }
+
+    /// Returns whether messages or invalidations are waiting to be routed or sent.
+    #[inline]
+    fn has_more_for_subscribers(&self) -> bool {
+        self.driver.has_notifications()
+            || self.driver.has_announcements()
+            || self.driver.state().has_more_to_route()
     }
 
     /// Ends the core in order: messages posted before the node quit are still handled, and answered
@@ -224,19 +243,20 @@ impl Pump<'_> {
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over = |pump: &Self| pump.runtime.state.core.is_settled() && pump.put_off.is_empty();
+        let is_over =
+            |pump: &Self| pump.driver.state().core.is_settled() && pump.put_off.is_empty();
         while !is_over(self) && Instant::now() < deadline {
             self.turn(Wait::AtMost(FINISH_STEP));
         }
-        self.runtime.finish_io();
-        let now = self.runtime.state.time();
-        self.runtime.state.core.close(now);
-        self.runtime.drain(now);
-        self.runtime.show_changes();
-        let Runtime { state, server } = &mut *self.runtime;
-        #[cfg(feature = "node")]
-        server.flush(state);
-        server.ring.turn(Wait::No).expect("the kernel knows the ring");
+        let (state, ring) = self.driver.parts();
+        state.finish_io(ring);
+        let now = state.time();
+        state.core.close(now);
+        self.driver.drain(now);
+        self.driver.parts().0.show_changes();
+        self.driver.handle(DriverEvent::Flush);
+        let (_, ring) = self.driver.parts();
+        ring.turn(Wait::No).expect("the kernel knows the ring");
     }
 
     /// How the next turn may wait. Announces that the core sleeps, if it may.
@@ -246,15 +266,15 @@ impl Pump<'_> {
             return Wait::No;
         }
         let limit = self.sleep_max();
-        if self.runtime.state.settings.idle == Idle::Auto && self.should_spin() {
+        if self.driver.state().settings.idle == Idle::Auto && self.should_spin() {
             std::hint::spin_loop();
             return Wait::No;
         }
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, ring) = self.driver.parts();
         match state.settings.idle {
             Idle::Poll => return spin_once(state),
             Idle::Spin(duration) => {
-                if server.ring.has_work() {
+                if ring.has_work() {
                     self.idle_since = None;
                     return Wait::No;
                 }
@@ -269,18 +289,17 @@ impl Pump<'_> {
         let bell = state.node.ports[state.id].bell();
         bell.fall_asleep();
         if self.has_mail() {
-            let state = &self.runtime.state;
+            let state = self.driver.state();
             state.node.ports[state.id].bell().wake_up();
             return Wait::No;
         }
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, _) = self.driver.parts();
         state.counters.sleeps += 1;
         // The end of a commit is what many clients wait for.
-        #[cfg(feature = "node")]
         if let Idle::Batch(within) = state.settings.idle
             && state.io.in_flight() == 0
             && !state.io.has_submissions()
-            && let Some(count) = server.demand.batch_count(state.now, within)
+            && let Some(count) = self.driver.expected_batch(within)
         {
             return Wait::Several { count, within, limit };
         }
@@ -289,7 +308,7 @@ impl Pump<'_> {
 
     /// Whether to spin for the next call of a thread that was just answered, rather than to sleep.
     fn should_spin(&mut self) -> bool {
-        let now = self.runtime.state.now;
+        let now = self.driver.state().now;
         if std::mem::take(&mut self.has_called) {
             if self.looks_since.take().is_some() {
                 self.callers.won();
@@ -307,37 +326,38 @@ impl Pump<'_> {
 
     /// While keys are locked, the message that makes room may be behind any number of others.
     fn may_read_mail(&self) -> bool {
-        self.put_off.len() < PUT_OFF_COUNT_MAX || self.runtime.state.core.has_locks()
+        self.put_off.len() < PUT_OFF_COUNT_MAX || self.driver.state().core.has_locks()
     }
 
     /// Whether there are messages that may be read, or something to send to subscribers.
     fn has_mail(&self) -> bool {
-        let may_go_on = !self.put_off.is_empty() && !self.runtime.state.core.is_full();
+        let may_go_on = !self.put_off.is_empty() && !self.driver.state().core.is_full();
         may_go_on
-            || self.runtime.state.has_more_for_subscribers()
+            || self.has_more_for_subscribers()
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
     /// The longest time that the core may sleep without an event, counted from the start of the
     /// turn.
     fn sleep_max(&self) -> Duration {
-        let state = &self.runtime.state;
+        let state = self.driver.state();
         let until_tick = self.next_tick.saturating_duration_since(state.now);
-        state.store_sleep_max().map_or(until_tick, |limit| limit.min(until_tick))
+        let due_at = state.core.poll_timeout().into_iter().chain(self.driver.poll_timeout()).min();
+        due_at.map_or(until_tick, |at| at.saturating_since(state.instant()).min(until_tick))
     }
 
     /// Lets tasks run, and sleeps in the executor if there is no other work.
     async fn run_tasks(&mut self, is_busy: bool) {
         let limit = self.sleep_max();
-        self.runtime.submit_io();
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, ring) = self.driver.parts();
+        state.submit_io(ring);
         // The output of this turn leaves before the core sleeps.
-        server.ring.turn(Wait::No).expect("the kernel knows the ring");
-        server.ring.notify(true);
+        ring.turn(Wait::No).expect("the kernel knows the ring");
+        ring.notify(true);
         state.node.ports[state.id].bell().fall_asleep();
         let has_mail = self.has_mail();
-        let Runtime { state, server } = &mut *self.runtime;
-        let must_stay = is_busy || has_mail || server.ring.has_work() || state.tasks.have_done();
+        let (state, ring) = self.driver.parts();
+        let must_stay = is_busy || has_mail || ring.has_work() || state.tasks.have_done();
         let tasks_rest = state.tasks.rest_max();
         state.tasks.swap_shards(&mut state.core);
         let pause = async {
@@ -353,23 +373,23 @@ impl Pump<'_> {
                 host.pause(rest, pause).await;
             }
         }
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, ring) = self.driver.parts();
         state.tasks.swap_shards(&mut state.core);
         state.node.ports[state.id].bell().wake_up();
-        server.ring.notify(false);
+        ring.notify(false);
         self.activity.reset();
     }
 
     /// Handles messages, a bounded number with a bounded number of requests.
     fn take_messages(&mut self) -> Taken {
         let (mut taken, mut requests) = (0, 0);
-        let effort = self.runtime.state.core.effort().clone();
+        let effort = self.driver.state().core.effort().clone();
         effort.renew();
         let is_enough = |taken, requests| {
             taken >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
         };
         while !is_enough(taken, requests)
-            && !self.runtime.state.core.is_full()
+            && !self.driver.state().core.is_full()
             && let Some(message) = self.put_off.pop_front()
         {
             taken += 1;
@@ -379,7 +399,7 @@ impl Pump<'_> {
         while !is_enough(taken, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
             taken += 1;
-            let must_wait = self.runtime.state.core.is_full() || !self.put_off.is_empty();
+            let must_wait = self.driver.state().core.is_full() || !self.put_off.is_empty();
             if must_wait && is_about_keys(&message) {
                 self.put_off.push_back(message);
             } else {
@@ -388,14 +408,14 @@ impl Pump<'_> {
             }
         }
         if taken > 0 {
-            let state = &self.runtime.state;
+            let state = self.driver.state();
             state.node.ports[state.id].made_room();
         }
         Taken { count: taken, has_more: is_enough(taken, requests) }
     }
 
     fn take_message(&mut self, message: Message) {
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, ring) = self.driver.parts();
         if state.settings.cluster.has_read_leases {
             state.mail_at = Instant::now();
         }
@@ -406,9 +426,9 @@ impl Pump<'_> {
             }
             Message::Items(call) => {
                 self.has_called = true;
-                call(self.runtime);
+                call(state);
             }
-            Message::Call(call) => call(self.runtime),
+            Message::Call(call) => call(state),
             Message::Mail(Mail::Requests(mut batch)) => {
                 state.core.serve(&mut batch);
                 if batch.count() > 0 {
@@ -416,76 +436,49 @@ impl Pump<'_> {
                     self.put_off.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
-            Message::Mail(Mail::Answers(batch)) => {
-                #[cfg(feature = "node")]
-                for (reply_slot, part, bytes) in state.core.take_answers(&batch) {
-                    server.deliver(state, reply_slot, part, bytes);
-                }
-                server.wake_stalled(state);
-            }
+            Message::Mail(Mail::Answers(batch)) => self.driver.handle(DriverEvent::Replies(batch)),
             Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
-            #[cfg(feature = "node")]
-            Message::Adopt(socket, is_secure, address) => {
-                server.adopt(state, ClientSocket { socket, is_secure }, address);
+            Message::Stats(call) => {
+                let mut stats = state.snapshot();
+                self.driver.add_stats(&mut stats);
+                call(&mut stats);
             }
-            #[cfg(feature = "node")]
-            Message::AdoptPeer(socket, address, target) => {
-                self.runtime.adopt_peer(socket, address, target);
-            }
-            #[cfg(feature = "node")]
-            Message::ClusterState(cluster_state) => self.runtime.on_cluster_state(*cluster_state),
-            #[cfg(feature = "node")]
-            Message::Delivery(delivery) => server.on_delivery(state, *delivery),
+            Message::Plugin(message) => self.driver.handle(DriverEvent::Message(message)),
             Message::CoreStopped(core) => {
                 state.core.on_stopped(core);
                 // Its share of new clients is left to the others.
-                server.ring.accept_waiting();
-                server.wake_stalled(state);
+                ring.accept_waiting();
+                self.driver.handle(DriverEvent::SpaceFreed);
             }
             Message::Stop => {
                 self.is_stopping = true;
                 state.tasks.stop();
-                #[cfg(feature = "node")]
-                server.stop();
+                self.driver.handle(DriverEvent::Stop);
             }
         }
     }
 
     /// Hands out the replies of tasks that have ended. Returns whether there were any.
     fn take_done(&mut self) -> bool {
-        let Runtime { state, server } = &mut *self.runtime;
-        if !state.tasks.have_done() {
-            return false;
+        let has_done = self.driver.state().tasks.have_done();
+        if has_done {
+            self.driver.handle(DriverEvent::TasksDone);
         }
-        #[cfg(feature = "node")]
-        for (reply_slot, reply) in state.tasks.take_done() {
-            server.deliver_pieces(state, reply_slot, reply);
-        }
-        true
+        has_done
     }
 
     /// Does the periodic work. Returns whether there was any.
     fn run_timers(&mut self) -> bool {
-        let Runtime { state, server } = &mut *self.runtime;
+        let (state, _) = self.driver.parts();
         if state.now >= self.next_tick {
             self.next_tick = state.now + TICK;
             state.routing.is_due = true;
             state.turns.tick(state.now);
             state.rates.look(state.now, &state.counters);
-            state.hot_keys.tick(state.now);
             if state.id == 0 {
                 state.node.snapshots.keep_schedule(&state.node);
-                #[cfg(feature = "node")]
-                state.node.users.refusals.tick(state.now);
             }
-            #[cfg(feature = "node")]
-            server.accept_again();
-            #[cfg(feature = "node")]
-            server.check_timeouts(state);
-            #[cfg(feature = "node")]
-            if state.paused.is_some_and(|it| it.until <= state.now) {
-                self.runtime.end_pause();
-            }
+            self.driver.handle(DriverEvent::Timer);
             self.expiry_left = EXPIRY_BUDGET_TICK;
             true
         } else if self.expiry_left > 0 {

@@ -23,6 +23,7 @@ use super::executor::{self, Executor, Urgency};
 use super::tasks::ShardAccess;
 use crate::runtime::event_loop::Alarms;
 use crate::runtime::node::Node;
+use crate::runtime::plugin::Driver;
 use crate::runtime::spin;
 use crate::runtime::startup::{Seat, leave, note_end};
 
@@ -155,11 +156,11 @@ pub(crate) struct Hosted {
 
 impl Hosted {
     /// Starts a core on the present thread; `None` if that failed, which was reported.
-    pub(crate) fn start(seat: Seat) -> Option<Self> {
+    pub(crate) fn start<D: Driver>(seat: Seat) -> Option<Self> {
         let (id, node, host) = (seat.id, Arc::clone(&seat.node), Rc::new(Host::new()));
         spin::set_core(true);
         // Not pinned, as threads that this one starts would inherit its processor.
-        let Some((executor, core)) = seat.build(None, Some(Rc::clone(&host))) else {
+        let Some((executor, core)) = seat.build::<D>(None, Some(Rc::clone(&host))) else {
             leave(id, &node);
             spin::set_core(false);
             return None;

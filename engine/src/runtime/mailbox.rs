@@ -4,29 +4,42 @@
 //! A mailbox is a bounded channel and a doorbell. If it is full, callers of the API wait for room,
 //! and a core keeps its batch and stops reading the connections from which the requests came.
 
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
-use gridkv_cluster::state::ClusterState;
 use gridkv_core::error::Error;
 use gridkv_core::forward::Mail;
 use gridkv_core::job::Job;
-#[cfg(feature = "node")]
-use gridkv_core::pubsub::router::Delivery;
 use gridkv_net::ring::Doorbell;
 
-use super::Runtime;
-use crate::config::ClientAddress;
+use super::state::{CoreState, Snapshot};
 
 /// Largest number of messages in a mailbox. A message between cores is a whole batch.
 const MESSAGE_COUNT_MAX: usize = 1_024;
 
 /// Work for a core, from any thread with a handle.
-pub(crate) type Call = Box<dyn FnOnce(&mut Runtime) + Send>;
+pub(crate) type Call<T = CoreState> = Box<dyn FnOnce(&mut T) + Send>;
+
+/// A part of a core on which a [`Call`] can run.
+pub(crate) trait CallTarget {
+    /// Wraps `call` in the message that makes a core run it.
+    fn message(call: Call<Self>) -> Message;
+}
+
+impl CallTarget for CoreState {
+    fn message(call: Call) -> Message {
+        Message::Call(call)
+    }
+}
+
+impl CallTarget for Snapshot {
+    fn message(call: Call<Self>) -> Message {
+        Message::Stats(call)
+    }
+}
 
 /// What a core can find in its mailbox.
 pub(crate) enum Message {
@@ -38,18 +51,11 @@ pub(crate) enum Message {
     Items(Call),
     /// Requests, answers or transactions of another core.
     Mail(Mail),
-    /// Serve this client, accepted by another core; `true` if it uses TLS.
-    #[cfg(feature = "node")]
-    Adopt(OwnedFd, bool, ClientAddress),
-    /// Take over this connection of a peer, which asked for this shard.
-    #[cfg(feature = "node")]
-    AdoptPeer(OwnedFd, SocketAddr, u16),
-    /// The new state of the cluster.
-    #[cfg(feature = "node")]
-    ClusterState(Box<ClusterState>),
-    /// Messages and invalidations for this core's clients.
-    #[cfg(feature = "node")]
-    Delivery(Box<Delivery>),
+    /// Runs a closure on the core's current statistics.
+    Stats(Call<Snapshot>),
+    /// A message whose type only the plugin knows.
+    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
+    Plugin(Box<dyn Any + Send>),
     /// That core has stopped, and will not answer its requests.
     CoreStopped(usize),
     /// Stop: close the clients once their answers are out, then leave the loop.
@@ -68,8 +74,6 @@ pub(crate) struct Port {
     stopped: AtomicBool,
     drained: AtomicBool,
     closing: AtomicBool,
-    client_count: AtomicUsize,
-    stranger_count: AtomicUsize,
 }
 
 /// The core's end of its mailbox.
@@ -88,8 +92,6 @@ impl Port {
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),
             closing: AtomicBool::new(false),
-            client_count: AtomicUsize::new(0),
-            stranger_count: AtomicUsize::new(0),
         };
         (port, Mailbox { receiver })
     }
@@ -191,31 +193,5 @@ impl Port {
 
     pub(crate) fn set_closing(&self) {
         self.closing.store(true, Ordering::Release);
-    }
-
-    /// The number of clients that the core serves.
-    pub(crate) fn client_count(&self) -> usize {
-        self.client_count.load(Ordering::Relaxed)
-    }
-
-    /// Counts a new client. Called when the socket is handed over, so that a burst of connections
-    /// is spread evenly, too.
-    pub(crate) fn add_client(&self) {
-        self.client_count.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn remove_client(&self) {
-        self.client_count.fetch_sub(1, Ordering::Relaxed);
-    }
-
-    /// The number of those clients that have to log in, and have not, as of the core's last turn.
-    pub(crate) fn stranger_count(&self) -> usize {
-        self.stranger_count.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_stranger_count(&self, count: usize) {
-        if self.stranger_count() != count {
-            self.stranger_count.store(count, Ordering::Relaxed);
-        }
     }
 }

@@ -3,36 +3,22 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-#[cfg(feature = "node")]
-use std::sync::Mutex;
 use std::time::Instant;
 
-#[cfg(feature = "node")]
-use crossbeam_channel::TrySendError;
 use gridkv_cluster::WallTime;
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::directory::Directory;
-#[cfg(feature = "node")]
-use gridkv_core::pubsub::published;
-#[cfg(feature = "node")]
-use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::router::{Backlog, Router};
-#[cfg(feature = "node")]
-use gridkv_core::pubsub::streams::Streams;
 
-use super::mailbox::Call;
-#[cfg(feature = "node")]
-use super::mailbox::Message;
-use super::{CoreState, Runtime};
+use super::mailbox::{Call, CallTarget, Message};
+use super::plugin::{Driver, DriverEvent};
+use super::state::CoreState;
 
 /// What the routers of a node share.
 pub(crate) struct PubSub {
     pub(crate) directory: Arc<Directory>,
     /// By core.
     pub(crate) backlogs: Vec<Arc<Backlog>>,
-    /// Taken once for a frame of changed keys, which any core may receive.
-    #[cfg(feature = "node")]
-    pub(crate) streams: Mutex<Streams>,
 }
 
 impl PubSub {
@@ -44,14 +30,7 @@ impl PubSub {
                 Directory::default()
             }),
             backlogs: std::iter::repeat_with(Arc::default).take(core_count).collect(),
-            #[cfg(feature = "node")]
-            streams: Mutex::default(),
         }
-    }
-
-    /// Whether other nodes may not know of a subscription yet.
-    pub(crate) fn has_unconfirmed(&self) -> bool {
-        self.directory.confirmed_version() < self.directory.interest_version()
     }
 }
 
@@ -65,7 +44,7 @@ pub(crate) struct Routing {
     /// Answers to publishers of the embedded API, which wait for room.
     pub(crate) held: Vec<Call>,
     /// Answers to subscribers, each with the version of the interest that it waits for, and until when.
-    unconfirmed: VecDeque<(u64, Instant, Call)>,
+    unconfirmed: VecDeque<(u64, Instant, Message)>,
 }
 
 impl Routing {
@@ -82,7 +61,7 @@ impl Routing {
 
     #[inline]
     fn has_confirmed(&self, now: Instant) -> bool {
-        let is_over = |(version, until, _): &(u64, Instant, Call)| {
+        let is_over = |(version, until, _): &(u64, Instant, Message)| {
             *version <= self.router.directory().confirmed_version() || *until <= now
         };
         self.unconfirmed.front().is_some_and(is_over)
@@ -90,92 +69,49 @@ impl Routing {
 }
 
 impl CoreState {
-    /// Whether there are messages or invalidations to send.
     #[inline]
-    pub(super) fn has_more_for_subscribers(&self) -> bool {
-        #[cfg(feature = "node")]
-        if self.feed.has_more() {
-            return true;
-        }
-        self.has_more_to_route()
-    }
-
-    #[inline]
-    fn has_more_to_route(&self) -> bool {
-        #[cfg(feature = "node")]
-        if self.cluster.as_ref().is_some_and(|it| it.has_news(self.routing.router.directory())) {
-            return true;
-        }
+    pub(super) fn has_more_to_route(&self) -> bool {
         self.routing.router.has_work(self.routing.wall) || self.routing.has_confirmed(self.now)
     }
 
     /// Makes a call once the other nodes know all present subscriptions, or after `request_timeout`.
-    pub(crate) fn when_confirmed(&mut self, call: Call) {
+    pub(crate) fn when_confirmed<C: CallTarget>(&mut self, call: Call<C>) {
         let until = self.now + self.settings.cluster.request_timeout;
         self.routing.unconfirmed.push_back((
             self.node.pubsub.directory.interest_version(),
             until,
-            call,
+            C::message(call),
         ));
         self.node.announce_interest();
     }
+}
 
-    /// Sends the messages that have come with the reply of a transaction, and returns the reply.
-    #[inline]
-    #[cfg(feature = "node")]
-    pub(crate) fn publish_attached<'b>(
-        &mut self,
-        publisher: &mut Publisher,
-        bytes: &'b [u8],
-    ) -> &'b [u8] {
-        let (reply, entries) = published::detach(bytes);
-        if !entries.is_empty() {
-            self.routing.router.publish_all(publisher, entries);
-        }
-        reply
+/// Routes published messages and invalidations. Called once per iteration, before replies are sent.
+#[inline]
+pub(super) fn route(driver: &mut impl Driver) {
+    let state = driver.state();
+    if state.routing.is_due || driver.has_announcements() || state.has_more_to_route() {
+        route_now(driver);
     }
 }
 
-impl Runtime {
-    /// Called once a turn, before replies leave.
-    #[inline]
-    pub(super) fn route(&mut self) {
-        if self.state.routing.is_due || self.state.has_more_to_route() {
-            self.route_now();
-        }
+fn route_now(driver: &mut impl Driver) {
+    let (state, _) = driver.parts();
+    let now = state.time();
+    state.routing.router.collect(now);
+    driver.handle(DriverEvent::Route(now));
+    let (state, _) = driver.parts();
+    state.routing.is_due = false;
+    if state.routing.router.poll_room() {
+        std::mem::take(&mut state.routing.held).into_iter().for_each(|call| call(state));
+        driver.handle(DriverEvent::SpaceFreed);
     }
-
-    fn route_now(&mut self) {
-        let now = self.state.time();
-        self.state.routing.router.collect(now);
-        #[cfg(feature = "node")]
-        {
-            self.route_to_peers(now);
-            self.route_to_cores();
+    while driver.state().routing.has_confirmed(driver.state().now) {
+        let (state, _) = driver.parts();
+        match state.routing.unconfirmed.pop_front() {
+            Some((_, _, Message::Call(call))) => call(state),
+            Some((_, _, Message::Plugin(call))) => driver.handle(DriverEvent::Message(call)),
+            _ => unreachable!("only calls wait for a confirmation"),
         }
-        self.state.routing.is_due = false;
-        if self.state.routing.router.poll_room() {
-            std::mem::take(&mut self.state.routing.held).into_iter().for_each(|call| call(self));
-            self.server.wake_stalled(&mut self.state);
-        }
-        while self.state.routing.has_confirmed(self.state.now) {
-            let (_, _, call) = self.state.routing.unconfirmed.pop_front().expect("an answer waits");
-            call(self);
-        }
-    }
-
-    #[cfg(feature = "node")]
-    fn route_to_cores(&mut self) {
-        let (state, mut own) = (&mut self.state, None);
-        state.routing.router.post(|core, delivery| {
-            if core == state.id {
-                return own.replace(delivery);
-            }
-            match state.node.ports[core].try_post(Message::Delivery(Box::new(delivery))) {
-                Err(TrySendError::Full(Message::Delivery(delivery))) => Some(*delivery),
-                _ => None,
-            }
-        });
-        own.into_iter().for_each(|delivery| self.server.on_delivery(state, delivery));
     }
 }

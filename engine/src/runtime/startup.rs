@@ -14,13 +14,9 @@ use crossbeam_channel::Sender;
 use event_listener::Event;
 use futures_lite::FutureExt;
 use gridkv_cluster::TokenKey;
-#[cfg(feature = "node")]
-use gridkv_core::scripts::cache::ScriptRegistry;
 use gridkv_core::shard::SMALL_VALUE_BYTES;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
-#[cfg(feature = "node")]
-use gridkv_net::transport::Registry as Transports;
 use gridkv_storage::Registry;
 
 use super::build::{build_core, describe};
@@ -31,33 +27,23 @@ use crate::api::loads::Loads;
 use crate::api::local::{Local, Service};
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
-#[cfg(feature = "node")]
-use crate::config::rewrite::Changed;
 use crate::error::{OpenError, ShutdownError};
-#[cfg(feature = "node")]
-use crate::peers::events::Events;
-#[cfg(feature = "node")]
-use crate::peers::reports::Reports;
 use crate::runtime::clock::wall_time;
 use crate::runtime::cpus;
 use crate::runtime::data::{Data, random_secret};
+use crate::runtime::event_loop;
 use crate::runtime::executor::{self, Executor, Urgency};
 use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
 use crate::runtime::node::Node;
+use crate::runtime::plugin::{Driver, Guard, Opened, Plugin};
 use crate::runtime::routing::PubSub;
 use crate::runtime::shutdown::is_full;
 use crate::runtime::spin;
+use crate::runtime::state::CoreState;
 use crate::runtime::token_keys::TokenKeys;
-use crate::runtime::{Runtime, event_loop};
-#[cfg(feature = "node")]
-use crate::server::commands::handlers;
-#[cfg(feature = "node")]
-use crate::server::sockets::{SocketFile, Sockets};
 use crate::telemetry::metrics::resident_bytes;
-#[cfg(not(feature = "node"))]
-use crate::without_node::sockets::{SocketFile, Sockets};
 
 /// Time that a core may take to leave its loop after the node has quit. A core checks in each turn.
 const QUIT_LIMIT: Duration = Duration::from_secs(5);
@@ -66,14 +52,12 @@ const QUIT_LIMIT: Duration = Duration::from_secs(5);
 const CLOSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Interval between two checks whether something has ended.
-pub(super) const LOOK: Duration = Duration::from_millis(1);
+pub(crate) const LOOK: Duration = Duration::from_millis(1);
 
 /// The code that the embedding service adds to a node.
 #[derive(Default)]
 pub(crate) struct Extensions {
     pub(crate) registry: Registry,
-    #[cfg(feature = "node")]
-    pub(crate) transports: Transports,
     pub(crate) services: Vec<Service>,
     pub(crate) on_removal: Option<OnRemoval>,
 }
@@ -84,7 +68,7 @@ pub(crate) struct Threads {
     /// The core that runs on a thread of the service, if one does.
     hosted: Option<usize>,
     /// Removed when no core listens any more.
-    socket_files: Vec<SocketFile>,
+    socket_files: Option<Guard>,
     /// Dropped last, so that the data directory stays in use while a core runs.
     data: Option<Arc<Data>>,
 }
@@ -147,8 +131,9 @@ impl Threads {
     /// # Errors
     ///
     /// [`OpenError`]; nothing is left running.
-    pub(crate) fn start(
+    pub(crate) fn start<D: Driver>(
         mut config: Config,
+        plugin: Box<dyn Plugin>,
         extensions: Extensions,
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
@@ -159,38 +144,33 @@ impl Threads {
         check_descriptors(core_count)?;
         let (ports, mailboxes) = ports(core_count)?;
         let started_wall = wall_time();
-        let sockets = Sockets::open(&config, &extensions, data.as_deref(), started_wall)?;
-        let Extensions { registry, services, on_removal, .. } = extensions;
+        let Opened {
+            extensions: plugin_state,
+            listeners,
+            guard: socket_files,
+            token_secret,
+            cluster,
+        } = plugin.open(&config, core_count, data.as_deref(), started_wall)?;
+        let Extensions { registry, services, on_removal } = extensions;
         let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
         let node = Arc::new(Node {
-            #[cfg(feature = "node")]
-            changed: Changed::default(),
             process: Process::current(),
+            plugin,
+            extensions: plugin_state,
+            cluster,
             followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
-            token_keys: TokenKeys::new(token_key(sockets.token_secret(), data.as_deref())),
-            #[cfg(feature = "node")]
-            cluster: sockets.cluster,
+            token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
             ports,
             layout: Layout { shard_count, core_count },
             places,
-            #[cfg(feature = "node")]
-            client_listeners: sockets.client_listeners,
-            #[cfg(feature = "node")]
-            tls_listener: sockets.tls_listener,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
-            admin_address: OnceLock::new(),
             recovered_bytes: AtomicU64::new(0),
             started_wall,
             run_id: run_id(),
-            next_client_id: AtomicU64::new(1),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             snapshots: Snapshots::new(data.as_ref(), started_wall, &config)?,
-            #[cfg(feature = "node")]
-            events: Events::default(),
-            #[cfg(feature = "node")]
-            reports: Reports::default(),
             index_readers: vec![OnceLock::new(); reader_count],
             on_removal,
             loads: Loads::default(),
@@ -201,23 +181,17 @@ impl Threads {
             is_portable: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             shutdown_requested: AtomicBool::new(false),
-            #[cfg(feature = "node")]
-            handlers: handlers::by_place(),
-            #[cfg(feature = "node")]
-            scripts: ScriptRegistry::default(),
-            #[cfg(feature = "node")]
-            users: config.users()?,
             log: Mutex::new(config.log.clone()),
             config,
         });
-        let (hosted, socket_files) = (is_host.then_some(core_count - 1), sockets.files);
+        let hosted = is_host.then_some(core_count - 1);
         let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files };
-        let hosted = threads.start_cores(mailboxes, &sockets.listeners, registry, services)?;
+        let hosted = threads.start_cores::<D>(mailboxes, &listeners, registry, services)?;
         threads.node.note_startup();
         Ok((threads, hosted))
     }
 
-    fn start_cores(
+    fn start_cores<D: Driver>(
         &mut self,
         mailboxes: Vec<Mailbox>,
         listeners: &[OwnedFd],
@@ -247,12 +221,12 @@ impl Threads {
             }
             let thread = std::thread::Builder::new()
                 .name(format!("gridkv-core-{id}"))
-                .spawn(move || run_core(seat))
+                .spawn(move || run_core::<D>(seat))
                 .map_err(|error| core_error(id, &error))?;
             self.threads.push(thread);
         }
         drop(started);
-        let hosted = own_seat.and_then(Hosted::start);
+        let hosted = own_seat.and_then(Hosted::start::<D>);
         let mut results: Vec<_> = starts.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
@@ -330,12 +304,8 @@ impl Threads {
         panicked.sort_unstable();
         panicked.dedup();
         let is_well = panicked.is_empty() && hung.is_empty();
-        #[cfg(feature = "node")]
-        if let Some(cluster) = &self.node.cluster {
-            cluster.stop_listening();
-            if is_well {
-                cluster.note_settled();
-            }
+        if let Some(cluster) = self.node.cluster {
+            cluster.close(&self.node, is_well);
         }
         if is_well { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
     }
@@ -351,11 +321,11 @@ impl Drop for Threads {
 }
 
 /// The main function of a core's thread.
-fn run_core(seat: Seat) {
+fn run_core<D: Driver>(seat: Seat) {
     let (id, node) = (seat.id, Arc::clone(&seat.node));
     let cpu = node.config.is_pinned.then_some(seat.cpu);
     spin::set_core(true);
-    if let Some((executor, core)) = seat.build(cpu, None) {
+    if let Some((executor, core)) = seat.build::<D>(cpu, None) {
         note_end(id, &executor.run(core));
     }
     leave(id, &node);
@@ -371,15 +341,15 @@ pub(crate) fn note_end(core: usize, ended: &std::thread::Result<()>) {
 impl Seat {
     /// Builds a core, on its own thread. The returned future runs the core to its end, on the returned executor.
     /// `None` when the core could not be built, which was reported.
-    pub(crate) fn build(
+    pub(crate) fn build<D: Driver>(
         self,
         cpu: Option<usize>,
         host: Option<Rc<Host>>,
     ) -> Option<(Executor, impl Future<Output = std::thread::Result<()>> + 'static)> {
         let Self { id, node, mailbox, listeners, registry, data, services, started, .. } = self;
-        let core = build_core(id, &node, listeners, &registry, data.as_deref());
-        let built = core.and_then(|core| {
-            let executor = Executor::new(cpu, !core.server.ring.is_portable());
+        let core = build_core::<D>(id, &node, listeners, &registry, data.as_deref());
+        let built = core.and_then(|mut core| {
+            let executor = Executor::new(cpu, !core.parts().1.is_portable());
             Ok((executor.map_err(|error| core_error(id, &error))?, core))
         });
         match built {
@@ -401,11 +371,11 @@ impl Seat {
 }
 
 /// Starts the tasks of the embedding service on a core.
-fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
+fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::of_command(node), runtime.state.shard_access()));
-        let id = runtime.state.id;
-        runtime.state.tasks.spawn_service(async move {
+        let task = service(Local::new(Handle::of_command(node), state.shard_access()));
+        let id = state.id;
+        state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
                 tracing::error!(core = id, "a task of the service has panicked, and is over");
             }
@@ -415,18 +385,18 @@ fn start_services(runtime: &Runtime, node: &Arc<Node>, services: &[Service]) {
 
 /// Runs a core to its end, and reports how it ended.
 async fn seat_core(
-    mut core: Runtime,
+    mut core: impl Driver,
     mailbox: Mailbox,
     host: Option<Rc<Host>>,
     node: Arc<Node>,
     services: Arc<[Service]>,
     started: Sender<Result<(), OpenError>>,
 ) -> std::thread::Result<()> {
-    let id = core.state.id;
-    let alarms = core.server.ring.activity().and_then(|activity| {
+    let id = core.state().id;
+    let alarms = core.parts().1.activity().and_then(|activity| {
         let alarms = event_loop::Alarms { activity, bell: node.ports[id].bell().watch()? };
         if let Some(host) = &host {
-            host.start(core.state.shard_access(), &alarms)?;
+            host.start(core.state().shard_access(), &alarms)?;
         }
         Ok(alarms)
     });
@@ -438,7 +408,7 @@ async fn seat_core(
         }
     };
     // The tasks begin when the loop lets them.
-    start_services(&core, &node, &services);
+    start_services(core.state(), &node, &services);
     let _ = started.send(Ok(()));
     drop(started);
     let run = event_loop::run(&mut core, &mailbox, alarms, host);
@@ -473,14 +443,6 @@ fn core_error(core: usize, error: &dyn std::error::Error) -> OpenError {
     OpenError::Core { core, reason: describe(error) }
 }
 
-/// Forty hexadecimal digits that tell one run from another, like Redis' run id.
-fn run_id() -> String {
-    let mut bytes = [0_u8; 20];
-    // Without randomness from the kernel the id is merely more likely to repeat.
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::NONBLOCK);
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl Node {
     /// Records the memory in use once all cores have started.
     fn note_startup(&self) {
@@ -488,4 +450,12 @@ impl Node {
         let startup_bytes = resident_bytes().saturating_sub(recovered_bytes);
         self.startup_bytes.store(startup_bytes, Ordering::Relaxed);
     }
+}
+
+/// Forty hexadecimal digits that tell one run from another, like Redis' run id.
+fn run_id() -> String {
+    let mut bytes = [0_u8; 20];
+    // Without randomness from the kernel the id is merely more likely to repeat.
+    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::NONBLOCK);
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

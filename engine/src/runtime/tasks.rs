@@ -5,14 +5,12 @@
 //! loop stands still, and lends the shards.
 
 use std::cell::{Cell, RefCell};
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use futures_lite::FutureExt;
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
@@ -118,55 +116,12 @@ impl Tasks {
         }
     }
 
-    /// Runs `command`; its reply goes to `reply_slot`. Call it on the core's own thread, from within
-    /// its loop.
-    pub(crate) fn spawn(
-        self: &Rc<Self>,
-        reply_slot: ReplySlot,
-        urgency: Urgency,
-        name: &'static str,
-        command: impl Future<Output = Pieces> + 'static,
-    ) {
-        self.begin();
-        let command = timed(Rc::clone(&self.turns), Some(name), command);
-        let tasks = Rc::clone(self);
-        let task = async move {
-            match AssertUnwindSafe(command).catch_unwind().await {
-                Ok(reply) => tasks.done.borrow_mut().push((reply_slot, reply)),
-                // The loop sees it and ends the core.
-                Err(_) => tasks.panicked.set(true),
-            }
-            tasks.running.set(tasks.running.get() - 1);
-            tasks.bell.ring();
-        };
-        executor::spawn(urgency, task);
-    }
-
     /// Counts a new task.
     fn begin(self: &Rc<Self>) {
         if self.running.replace(self.running.get() + 1) == 0 {
             let tasks = Rc::clone(self);
             executor::on_tasks(move || tasks.are_running());
         }
-    }
-
-    /// Runs a task that no client waits for.
-    pub(crate) fn spawn_quietly(
-        self: &Rc<Self>,
-        urgency: Urgency,
-        work: impl Future<Output = ()> + 'static,
-    ) {
-        self.begin();
-        let work = timed(Rc::clone(&self.turns), None, work);
-        let tasks = Rc::clone(self);
-        let task = async move {
-            if AssertUnwindSafe(work).catch_unwind().await.is_err() {
-                tasks.panicked.set(true);
-            }
-            tasks.running.set(tasks.running.get() - 1);
-            tasks.bell.ring();
-        };
-        executor::spawn(urgency, task);
     }
 
     /// Starts a task of the embedding service. The executor runs until the task has ended, whether it keeps its
@@ -214,6 +169,56 @@ impl Tasks {
     /// Whether there are replies to take.
     pub(crate) fn have_done(&self) -> bool {
         !self.done.borrow().is_empty() || self.panicked.get()
+    }
+}
+
+#[cfg(feature = "node")]
+impl Tasks {
+    fn catch_panic<F: Future>(task: F) -> impl Future<Output = std::thread::Result<F::Output>> {
+        futures_lite::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(task))
+    }
+
+    /// Runs `command`; its reply goes to `reply_slot`. Call it on the core's own thread, from within
+    /// its loop.
+    pub(crate) fn spawn(
+        self: &Rc<Self>,
+        reply_slot: ReplySlot,
+        urgency: Urgency,
+        name: &'static str,
+        command: impl Future<Output = Pieces> + 'static,
+    ) {
+        self.begin();
+        let command = timed(Rc::clone(&self.turns), Some(name), command);
+        let tasks = Rc::clone(self);
+        let task = async move {
+            match Self::catch_panic(command).await {
+                Ok(reply) => tasks.done.borrow_mut().push((reply_slot, reply)),
+                // The loop sees it and ends the core.
+                Err(_) => tasks.panicked.set(true),
+            }
+            tasks.running.set(tasks.running.get() - 1);
+            tasks.bell.ring();
+        };
+        executor::spawn(urgency, task);
+    }
+
+    /// Runs a task that no client waits for.
+    pub(crate) fn spawn_quietly(
+        self: &Rc<Self>,
+        urgency: Urgency,
+        work: impl Future<Output = ()> + 'static,
+    ) {
+        self.begin();
+        let work = timed(Rc::clone(&self.turns), None, work);
+        let tasks = Rc::clone(self);
+        let task = async move {
+            if Self::catch_panic(work).await.is_err() {
+                tasks.panicked.set(true);
+            }
+            tasks.running.set(tasks.running.get() - 1);
+            tasks.bell.ring();
+        };
+        executor::spawn(urgency, task);
     }
 
     /// The replies of tasks that have ended.

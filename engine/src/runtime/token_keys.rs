@@ -24,7 +24,10 @@ impl TokenKeys {
     pub(crate) fn current(&self) -> &TokenKey {
         self.joined.get().unwrap_or(&self.first)
     }
+}
 
+#[cfg(feature = "node")]
+impl TokenKeys {
     /// Sets the key of the cluster that the node has joined.
     pub(crate) fn join(&self, key: &TokenKey) {
         if *key != self.first {

@@ -13,8 +13,8 @@ use super::commands::scope::{Presence, ScopeCell};
 use super::commands::transactions::Watches;
 use super::session::{Client, ReplyMode, Session};
 use crate::config::{ClientAddress, ClientCertificates};
-use crate::runtime::CoreState;
-use crate::runtime::mailbox::Message;
+use crate::runtime::mailbox::{Message, Port};
+use crate::server::state::ServerState;
 
 /// Sent to clients of other machines if the node has no password.
 const PROTECTED: &[u8] =
@@ -25,55 +25,58 @@ const PROTECTED: &[u8] =
 pub(crate) struct ClientSocket {
     pub(crate) socket: OwnedFd,
     pub(crate) is_secure: bool,
+    pub(crate) address: ClientAddress,
 }
 
 impl Server {
     /// Lets a client in, or tells it the reason why not. A client that uses TLS could not read the
     /// text.
-    pub(super) fn on_accepted(&mut self, state: &mut CoreState, socket: OwnedFd, listener: usize) {
-        let listener = &state.node.client_listeners[listener];
+    pub(super) fn on_accepted(
+        &mut self,
+        state: &mut ServerState,
+        socket: OwnedFd,
+        listener: usize,
+    ) {
+        let listener = &state.shared.client_listeners[listener];
         let is_secure = listener.is_secure;
         let say = |text: &[u8]| {
             // A new socket has room for a line; if it cannot be sent, the client only sees the
             // connection close.
             let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
         };
-        state.counters.connections_received += 1;
-        let ports = &state.node.ports;
+        state.base.counters.connections_received += 1;
         let core = core_for_newcomer(state);
         let Some(core) = core.filter(|_| !self.is_stopping) else {
-            state.counters.connections_rejected += 1;
+            state.base.counters.connections_rejected += 1;
             return say(b"-ERR max number of clients reached\r\n");
         };
         let Some(address) = peer_address(&socket, &listener.address) else { return };
         let is_near = address.ip().to_canonical().is_loopback();
         let is_known =
             is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
-        if !is_near && !is_known && state.settings.is_protected && state.node.users.are_open() {
-            state.counters.connections_rejected += 1;
+        if !is_near && !is_known && state.settings.is_protected && state.shared.users.are_open() {
+            state.base.counters.connections_rejected += 1;
             return say(PROTECTED);
         }
-        ports[core].add_client();
+        let loads = &state.shared.loads;
+        loads[core].add_client();
+        let client = ClientSocket { socket, is_secure, address };
         if core == state.id {
-            return self.adopt(state, ClientSocket { socket, is_secure }, address);
+            return self.adopt(state, client);
         }
-        let posted = ports[core].try_post(Message::Adopt(socket, is_secure, address));
         // Calls of the embedded API can keep a mailbox full, and any core can serve any client.
-        if let Err(Message::Adopt(socket, is_secure, address)) =
-            posted.map_err(TrySendError::into_inner)
-        {
-            ports[core].remove_client();
-            ports[state.id].add_client();
-            self.adopt(state, ClientSocket { socket, is_secure }, address);
+        if let Some(client) = post_or_return(&state.node.ports[core], client) {
+            loads[core].remove_client();
+            loads[state.id].add_client();
+            self.adopt(state, client);
         }
     }
 
     /// Serves a client that was already counted.
     pub(crate) fn adopt(
         &mut self,
-        state: &CoreState,
-        ClientSocket { socket, is_secure }: ClientSocket,
-        address: ClientAddress,
+        state: &ServerState,
+        ClientSocket { socket, is_secure, address }: ClientSocket,
     ) {
         let local_address = match &address {
             ClientAddress::Unix(_) => Some(address.clone()),
@@ -85,16 +88,16 @@ impl Server {
         self.make_room(state);
         let id = self.ring.adopt(socket);
         let client = Client {
-            id: state.node.next_client_id.fetch_add(1, Ordering::Relaxed),
+            id: state.shared.next_client_id.fetch_add(1, Ordering::Relaxed),
             address,
             local_address,
             name: Vec::new(),
             library_name: Vec::new(),
             library_version: Vec::new(),
             protocol: Protocol::Resp2,
-            is_authenticated: state.node.users.are_open(),
-            user: state.node.users.get(DEFAULT).unwrap_or_default(),
-            users_version: state.node.users.version(),
+            is_authenticated: state.shared.users.are_open(),
+            user: state.shared.users.get(DEFAULT).unwrap_or_default(),
+            users_version: state.shared.users.version(),
             wrong_password_count: 0,
             reply_mode: ReplyMode::On,
             no_evict: false,
@@ -116,7 +119,7 @@ impl Server {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
         assert!(self.sessions[id.slot()].is_none());
-        let tls_listener = state.node.tls_listener.as_ref().filter(|_| is_secure);
+        let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_secure);
         let seal = tls_listener.map(|tls_listener| tls_listener.seal(state.now));
         self.put(Box::new(Session::new(client, id, seal, state.now)));
         self.session_count += 1;
@@ -128,18 +131,26 @@ impl Server {
     }
 }
 
+/// Posts `message` to the plugin on another core. Returns it if the mailbox is full or the core has stopped.
+pub(super) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Option<T> {
+    match port.try_post(Message::Plugin(Box::new(message))).map_err(TrySendError::into_inner) {
+        Err(Message::Plugin(message)) => message.downcast().ok().map(|message| *message),
+        _ => None,
+    }
+}
+
 /// The core that serves one more client. The kernel gives it to any core, so the least busy core serves it.
 /// When all places are taken, one with strangers does, of which one goes; `None` if there are none.
-fn core_for_newcomer(state: &CoreState) -> Option<usize> {
-    let ports = &state.node.ports;
+fn core_for_newcomer(state: &ServerState) -> Option<usize> {
+    let (ports, loads) = (&state.node.ports, &state.shared.loads);
     // A core that has stopped has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
-    let total: usize = running.clone().map(|core| ports[core].client_count()).sum();
+    let total: usize = running.clone().map(|core| loads[core].client_count()).sum();
     if total < state.settings.max_clients {
-        let load = |core: &usize| (ports[*core].client_count(), *core != state.id);
+        let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
         return running.min_by_key(load).or(Some(state.id));
     }
-    let strangers = running.map(|core| (ports[core].stranger_count(), core)).max();
+    let strangers = running.map(|core| (loads[core].stranger_count(), core)).max();
     strangers.filter(|(count, _)| *count > 0).map(|(_, core)| core)
 }
 

@@ -12,16 +12,21 @@
 //! - The buffer of a receive goes back to the ring before the next turn.
 
 pub(crate) mod accept;
-#[cfg(feature = "node")]
 pub(crate) mod admin;
 pub(crate) mod commands;
 mod demand;
+pub(crate) mod driver;
 pub(crate) mod feed;
+mod files;
 mod input;
+mod metrics;
+mod options;
+pub(crate) mod plugin;
+mod rewrite;
 pub(crate) mod secure;
 pub(crate) mod session;
-#[cfg(feature = "node")]
-pub(crate) mod sockets;
+mod shared;
+mod state;
 mod strangers;
 mod unread;
 pub(crate) mod users;
@@ -42,8 +47,9 @@ use self::demand::Demand;
 use self::input::{append, rest_of};
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;
-use crate::runtime::CoreState;
 use crate::runtime::sockets::strangers::UnidentifiedPeers;
+use crate::runtime::state::CoreState;
+use crate::server::state::ServerState;
 use crate::telemetry::requests::latencies::HeldRequests;
 use crate::telemetry::waits::Reason;
 
@@ -146,7 +152,7 @@ impl Server {
 
     /// Handles the events of the latest turn of the ring, as many as one turn may. Returns whether
     /// there were any.
-    pub(crate) fn handle_events(&mut self, state: &mut CoreState) -> bool {
+    pub(crate) fn handle_events(&mut self, state: &mut ServerState) -> bool {
         let mut has_served = !self.accepted.is_empty();
         state.core.effort().renew();
         self.turn_at = state.now;
@@ -162,7 +168,7 @@ impl Server {
                 Event::Ended(id) => self.on_ended(id),
                 Event::Closed(id) => self.on_closed(state, id),
                 Event::Completed(completed) => state.on_completed(completed),
-                Event::Ready(token) => state.ready.push(token),
+                Event::Ready(token) => state.cluster.iter_mut().for_each(|it| it.ready.push(token)),
                 Event::Accepted { socket, listener } => self.accepted.push_back((socket, listener)),
                 Event::AcceptFailed(error) => {
                     tracing::warn!(%error, "a client could not be accepted: out of descriptors?");
@@ -178,7 +184,7 @@ impl Server {
 
     /// Prefetches the record of the first request of each client, so that clients without a pipeline wait for memory
     /// together.
-    fn prefetch_received(&self, state: &CoreState) {
+    fn prefetch_received(&self, state: &ServerState) {
         let shards = &state.core.shards;
         let mut keys = self.ring.peek_received().take(PEEK_COUNT_MAX).filter_map(peek_key);
         let (Some(first), Some(second)) = (keys.next(), keys.next()) else { return };
@@ -189,8 +195,8 @@ impl Server {
     }
 
     /// Passes events on connections to peers to the cluster, and returns all others.
-    fn pass_on(state: &mut CoreState, event: Event) -> Option<Event> {
-        let Some(cluster) = &state.cluster else { return Some(event) };
+    fn pass_on(state: &mut ServerState, event: Event) -> Option<Event> {
+        let Some(cluster) = &mut state.cluster else { return Some(event) };
         let connection = match &event {
             Event::Received(received) => received.connection,
             Event::Sent(id, _) | Event::Ended(id) | Event::Closed(id) => *id,
@@ -199,7 +205,7 @@ impl Server {
         if cluster.links.of_connection(connection).is_none() {
             return Some(event);
         }
-        state.link_events.push(match event {
+        cluster.events.push(match event {
             Event::Received(received) => LinkEvent::Received(received),
             Event::Sent(..) => LinkEvent::Sent,
             _ => LinkEvent::Ended(connection),
@@ -208,7 +214,7 @@ impl Server {
     }
 
     /// Serves connections that have more to do. Returns whether there were any.
-    pub(crate) fn serve_ready(&mut self, state: &mut CoreState) -> bool {
+    pub(crate) fn serve_ready(&mut self, state: &mut ServerState) -> bool {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         // New input has not taken the time of what has waited already.
@@ -228,7 +234,7 @@ impl Server {
     }
 
     /// Serves a connection from the input that was left over.
-    fn serve(&mut self, state: &mut CoreState, id: ConnectionId) {
+    fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_beginning() {
             return self.put(session);
@@ -244,7 +250,7 @@ impl Server {
         self.settle(session, pause);
     }
 
-    fn on_received(&mut self, state: &mut CoreState, received: Received) {
+    fn on_received(&mut self, state: &mut ServerState, received: Received) {
         let id = received.connection;
         let Some(mut session) = self.take(id) else { return self.ring.recycle(received) };
         let bytes = self.ring.bytes(&received);
@@ -314,14 +320,14 @@ impl Server {
 
     /// Sends all output that is ready, and closes finished connections. Called once a turn, after
     /// all other work.
-    pub(crate) fn flush(&mut self, state: &mut CoreState) {
+    pub(crate) fn flush(&mut self, state: &mut ServerState) {
         // Once for replies up to the limit, and once for requests that were begun before it was reached.
         let unread_max = state.settings.waiting_limit.saturating_mul(2);
         if self.unread.bytes() > unread_max {
             self.cut_unread(state, unread_max, state.now);
         }
         self.cut_unfinished(state);
-        state.node.ports[state.id].set_stranger_count(self.strangers.len());
+        state.shared.loads[state.id].set_stranger_count(self.strangers.len());
         state.counters.stranger_disconnects = self.strangers.turned_away_count();
         // Connections that wait for output to leave go on when the ring reports that, which begins another turn.
         let may_be_direct = self.queue.len() <= DIRECT_COUNT_MAX && self.stalled.is_empty();
@@ -344,7 +350,7 @@ impl Server {
     }
 
     /// Returns the bytes to send.
-    fn flush_session(&mut self, state: &mut CoreState, session: &mut Session) -> Option<Vec<u8>> {
+    fn flush_session(&mut self, state: &mut ServerState, session: &mut Session) -> Option<Vec<u8>> {
         let id = session.connection;
         if self.ring.is_sending(id) {
             return None;
@@ -376,7 +382,7 @@ impl Server {
     }
 
     /// Takes the next step to the end of a connection that has all its replies, if it is to end.
-    fn wind_down(&mut self, state: &CoreState, session: &mut Session) {
+    fn wind_down(&mut self, state: &ServerState, session: &mut Session) {
         let id = session.connection;
         match session.phase {
             Phase::Serving if session.input_ended && session.input.is_empty() => {
@@ -410,7 +416,7 @@ impl Server {
         self.put(session);
     }
 
-    fn on_sent(&mut self, state: &mut CoreState, id: ConnectionId, buffer: Vec<u8>) {
+    fn on_sent(&mut self, state: &mut ServerState, id: ConnectionId, buffer: Vec<u8>) {
         if self.pool.len() < POOL_COUNT && buffer.capacity() <= POOL_BYTES {
             self.pool.push(buffer);
         }
@@ -423,7 +429,7 @@ impl Server {
     }
 
     /// Serves a connection that may have been waiting for its replies.
-    fn proceed(&mut self, state: &mut CoreState, id: ConnectionId) {
+    fn proceed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_paused {
             self.put(session);
@@ -454,7 +460,7 @@ impl Server {
         self.put(session);
     }
 
-    fn on_closed(&mut self, state: &mut CoreState, id: ConnectionId) {
+    fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(session) = self.take(id) else { return };
         session.client.presence.leave();
         state.feed.remove(session.client.id);
@@ -463,13 +469,13 @@ impl Server {
         self.strangers.remove(id);
         self.unread.replace(session.counted_bytes, 0);
         self.session_count -= 1;
-        state.node.ports[state.id].remove_client();
+        state.shared.loads[state.id].remove_client();
     }
 
     /// Handles the complete reply of a task, in pieces.
     pub(crate) fn deliver_pieces(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         reply_slot: ReplySlot,
         pieces: Vec<Vec<u8>>,
     ) {
@@ -484,7 +490,7 @@ impl Server {
     /// is gone.
     pub(crate) fn stream(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         reply_slot: ReplySlot,
         piece: Vec<u8>,
     ) -> Option<usize> {
@@ -499,7 +505,7 @@ impl Server {
     /// Handles a part of a reply from another core or a disk.
     pub(crate) fn deliver(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         reply_slot: ReplySlot,
         part: Part,
         bytes: &[u8],
@@ -522,7 +528,7 @@ impl Server {
     }
 
     /// Puts back a session that was given a reply or messages, and closes it if those have too many `bytes`.
-    fn put_bounded(&mut self, state: &mut CoreState, mut session: Box<Session>, bytes: usize) {
+    fn put_bounded(&mut self, state: &mut ServerState, mut session: Box<Session>, bytes: usize) {
         let id = session.connection;
         let is_over = bytes > state.settings.output_limit;
         if is_over && !matches!(session.phase, Phase::Lingering(_)) {
@@ -539,7 +545,7 @@ impl Server {
     /// Serves reads again that could not run as one transaction.
     pub(crate) fn on_declined(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         reply_slot: ReplySlot,
         reads: &Transaction,
     ) {
@@ -550,7 +556,7 @@ impl Server {
     }
 
     /// Like [`Server::proceed`], unless the next completion of a send will do it.
-    fn proceed_if_idle(&mut self, state: &mut CoreState, id: ConnectionId) {
+    fn proceed_if_idle(&mut self, state: &mut ServerState, id: ConnectionId) {
         if !self.ring.is_sending(id) {
             return self.proceed(state, id);
         }
@@ -631,7 +637,7 @@ impl Server {
 }
 
 /// Serves a session from the rest of its input, and from `bytes`, which follow it.
-fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
+fn feed(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
     if session.input.is_empty() {
         let (consumed, pause) = session.advance(state, bytes);
         session.input.extend_from_slice(&bytes[consumed..]);
@@ -648,9 +654,9 @@ fn feed(state: &mut CoreState, session: &mut Session, bytes: &[u8]) -> Pause {
 
 /// Takes the output that a session's client can be sent. Requests whose replies were held for long
 /// are logged.
-fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
+fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     session.replies.fill_output(|| state.feed.fanout.piece_bytes());
-    let CoreState { core, latencies, counters, now, .. } = state;
+    let ServerState { base: CoreState { core, counters, now, .. }, latencies, .. } = state;
     let mut longest = Duration::ZERO;
     let leave = |held: HeldRequests, count| {
         latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
@@ -664,7 +670,7 @@ fn take_output(state: &mut CoreState, session: &mut Session) -> Vec<u8> {
 }
 
 /// Registers the hold that a connection's output waits for.
-fn hold_back(state: &mut CoreState, session: &mut Session) {
+fn hold_back(state: &mut ServerState, session: &mut Session) {
     let hold = session.replies.first_hold();
     if session.held_for != hold
         && let Some(hold) = hold

@@ -12,13 +12,10 @@ use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::session::{Phase, Session};
-use crate::config::{CertificateUser, TlsConfig};
+use crate::config::TlsConfig;
 use crate::error::OpenError;
-use crate::runtime::CoreState;
-use crate::runtime::sockets::tls::{Identity, Secure};
-
-#[cfg(feature = "tls")]
-use crate::runtime::sockets::tls::{Files, NameKind};
+use crate::runtime::sockets::tls::{Identity, Secure, identify, names};
+use crate::server::state::ServerState;
 
 /// Time limit for the handshake.
 pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
@@ -64,52 +61,9 @@ impl TlsListener {
     }
 }
 
-/// Reads the node's certificate and key.
-///
-/// # Errors
-///
-/// The problem with the options or the files.
-#[cfg(feature = "tls")]
-pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
-    use crate::config::ClientCertificates;
-    let asks_clients = config.client_certificates != ClientCertificates::Off;
-    if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {
-        return Err("tls_cert and tls_key are needed".to_owned());
-    }
-    if asks_clients && config.clients.is_none() {
-        return Err("tls_clients needs tls_ca: who signs their certificates".to_owned());
-    }
-    Identity::open(Files {
-        certificate: config.certificate.clone(),
-        key: config.key.clone(),
-        clients: config.clients.clone().filter(|_| asks_clients),
-        must_show: config.client_certificates == ClientCertificates::Required,
-    })
-}
-
-/// The names in a client's certificate that may be the name of a user.
-#[cfg(feature = "tls")]
-fn names(secure: &Secure, wanted: CertificateUser) -> Vec<String> {
-    match wanted {
-        CertificateUser::Off => Vec::new(),
-        CertificateUser::Common => secure.names(NameKind::Common),
-        CertificateUser::Uri => secure.names(NameKind::Uri),
-    }
-}
-
-#[cfg(not(feature = "tls"))]
-fn names(secure: &Secure, _: CertificateUser) -> Vec<String> {
-    match *secure {}
-}
-
-#[cfg(not(feature = "tls"))]
-pub(crate) fn identify(_: &TlsConfig) -> Result<Identity, String> {
-    Err("this program was built without TLS".to_owned())
-}
-
 impl Server {
     /// Continues the handshake of one client. Returns whether there was any.
-    pub(super) fn begin_one(&mut self, state: &mut CoreState) -> bool {
+    pub(super) fn begin_one(&mut self, state: &mut ServerState) -> bool {
         let Some(id) = self.beginning.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
         session.replies.lend(&mut self.pool);
@@ -144,10 +98,10 @@ impl Server {
 
 impl Session {
     /// Authenticates a client as the user that its certificate names.
-    fn know_by_certificate(&mut self, state: &CoreState) {
+    fn know_by_certificate(&mut self, state: &ServerState) {
         let wanted = state.settings.tls.user;
         let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, wanted));
-        let user = |name: &String| state.node.users.get(name).filter(|user| user.is_on);
+        let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_on);
         if let Some(user) = names.iter().find_map(user) {
             self.client.certified = Some(user.name.clone());
             self.client.user = user;

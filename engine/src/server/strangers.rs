@@ -16,10 +16,10 @@ use gridkv_net::ring::ConnectionId;
 use super::Server;
 use super::secure::BEGINNING_MAX;
 use super::session::{Phase, Session};
+use super::shared::CoreLoad;
 use crate::config::ClientAddress;
-use crate::runtime::CoreState;
-use crate::runtime::mailbox::Port;
 use crate::runtime::sockets::strangers::{Origin, Rules, UnidentifiedPeers};
+use crate::server::state::ServerState;
 
 /// Most bytes of unfinished requests of all strangers of a core.
 const STRANGER_BYTES_MAX: usize = 4 << 20;
@@ -59,12 +59,12 @@ impl Server {
     }
 
     /// Makes room for a newcomer that the node counts already.
-    pub(super) fn make_room(&mut self, state: &CoreState) {
+    pub(super) fn make_room(&mut self, state: &ServerState) {
         let (ports, max_clients) = (&state.node.ports, state.settings.max_clients);
         let count_max = (max_clients / 2 / ports.len()).max(1);
         self.strangers.rules.count_max = count_max;
         self.strangers.rules.count_per_address = count_max;
-        let count: usize = ports.iter().map(Port::client_count).sum();
+        let count: usize = state.shared.loads.iter().map(CoreLoad::client_count).sum();
         if count > max_clients
             && let Some(gone) = self.strangers.give_up()
         {
@@ -83,7 +83,7 @@ impl Server {
     }
 
     /// Disconnects the clients with most bytes of unfinished requests while there are too many of them.
-    pub(super) fn cut_unfinished(&mut self, state: &CoreState) {
+    pub(super) fn cut_unfinished(&mut self, state: &ServerState) {
         let limit = state.settings.input_limit;
         if self.stranger_bytes > STRANGER_BYTES_MAX {
             let why = "ERR too many bytes are held for clients that have not logged in";

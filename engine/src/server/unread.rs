@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::session::{Phase, Session};
 use super::{Server, secure};
-use crate::runtime::CoreState;
+use crate::server::state::ServerState;
 
 /// Time after which a client that neither reads nor sends is disconnected, if another one has to wait because of the
 /// unread replies of all.
@@ -14,7 +14,7 @@ impl Server {
     /// Disconnects clients that were still since `since`, while the unread replies of all exceed `limit`. Of those with
     /// at least the average, it takes the one that was still for longest. A client that reads always has a few replies
     /// on their way, and one that is being disconnected may still get its own.
-    pub(super) fn cut_unread(&mut self, state: &mut CoreState, limit: usize, since: Instant) {
+    pub(super) fn cut_unread(&mut self, state: &mut ServerState, limit: usize, since: Instant) {
         let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
         staying.retain(|it| it.private_bytes() > 0 && !is_leaving(it));
@@ -40,7 +40,7 @@ impl Server {
 
     /// Serves connections again that have waited because too much was waiting in the core, if there
     /// is room.
-    pub(crate) fn wake_if_room(&mut self, state: &mut CoreState) {
+    pub(crate) fn wake_if_room(&mut self, state: &mut ServerState) {
         if self.was_full && !state.is_full() && !state.is_unread() {
             self.was_full = false;
             self.is_crowded = false;
@@ -49,7 +49,7 @@ impl Server {
     }
 
     /// Serves connections again that have waited for room in the links, or for waiting work.
-    pub(crate) fn wake_stalled(&mut self, state: &mut CoreState) {
+    pub(crate) fn wake_stalled(&mut self, state: &mut ServerState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };
             session.is_stalled = !session.may_go_on(state);
@@ -63,7 +63,7 @@ impl Server {
     }
 
     /// Closes clients that have been silent, or have not read, for too long.
-    pub(crate) fn check_timeouts(&mut self, state: &mut CoreState) {
+    pub(crate) fn check_timeouts(&mut self, state: &mut ServerState) {
         if self.is_crowded
             && let Some(since) = state.now.checked_sub(CROWDED_MAX)
         {

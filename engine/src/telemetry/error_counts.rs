@@ -26,6 +26,14 @@ pub(crate) struct ErrorCounts {
 }
 
 impl ErrorCounts {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.total += other.total;
+        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+    }
+}
+
+#[cfg(feature = "node")]
+impl ErrorCounts {
     /// Counts an error by its text.
     #[cold]
     pub(crate) fn count(&mut self, text: impl AsRef<[u8]>) {
@@ -40,11 +48,6 @@ impl ErrorCounts {
         if let Some(text) = reply.strip_prefix(b"-") {
             self.count(text);
         }
-    }
-
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.total += other.total;
-        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
     }
 
     /// The codes that have occurred, with their counts.

@@ -7,18 +7,12 @@ use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-#[cfg(feature = "node")]
-use gridkv_core::acl::denied::Reason;
 use gridkv_core::error::Error;
 use gridkv_storage::LogStats;
 
 use crate::api::handle::Handle;
 use crate::backup::remote::UploadFigures;
-#[cfg(feature = "node")]
-use crate::peers::status::{PeerStatus, Status};
-use crate::runtime::{Runtime, Snapshot};
-#[cfg(feature = "node")]
-use crate::telemetry::requests::latencies::{Sizes, Taken};
+use crate::runtime::state::Snapshot;
 use crate::telemetry::waits::Waits;
 
 /// The sums over all cores.
@@ -26,12 +20,12 @@ pub(crate) struct Totals {
     pub(crate) all: Snapshot,
     pub(crate) cores: Vec<Snapshot>,
     /// Resident bytes of the process when the node had started, without records.
-    startup_bytes: u64,
+    pub(crate) startup_bytes: u64,
 }
 
 impl Totals {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(|runtime: &mut Runtime| runtime.snapshot()).await?;
+        let cores = handle.on_all_cores(|stats: &mut Snapshot| std::mem::take(stats)).await?;
         let mut all = Snapshot::default();
         for core in &cores {
             all.counters.add(&core.counters);
@@ -63,11 +57,6 @@ impl Totals {
         let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
         self.startup_bytes + stores + clients + rings + logs
     }
-
-    /// Resident bytes of the process when the node had started, without those of recovered records.
-    pub(crate) const fn startup_bytes(&self) -> u64 {
-        self.startup_bytes
-    }
 }
 
 /// The resident set of the process in bytes; 0 where it cannot be read.
@@ -78,45 +67,14 @@ pub(crate) fn resident_bytes() -> u64 {
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
-/// The largest resident set of the process so far in bytes; 0 where it cannot be read.
-pub(crate) fn peak_resident_bytes() -> u64 {
-    kibibytes("/proc/self/status", "VmHWM:")
-}
-
-/// The memory of the machine in bytes; 0 where it cannot be read.
-pub(crate) fn total_memory_bytes() -> u64 {
-    kibibytes("/proc/meminfo", "MemTotal:")
-}
-
-/// A number of kibibytes that the kernel tells in a line of a file, in bytes.
-fn kibibytes(file: &str, name: &str) -> u64 {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix(name));
-    let number = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    number.unwrap_or(0) * 1_024
-}
-
-/// Processor time of the process, in seconds.
-pub(crate) struct CpuSeconds {
-    pub(crate) user: f64,
-    pub(crate) system: f64,
-}
-
-/// Processor time of the process so far.
-pub(crate) fn cpu_seconds() -> CpuSeconds {
-    let ticks = |index: usize, stat: &str| {
-        let (_, fields) = stat.rsplit_once(')')?;
-        fields.split_whitespace().nth(index)?.parse::<f64>().ok()
-    };
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let per_second =
-        f64::from(u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(100));
-    let seconds = |index| ticks(index, &stat).unwrap_or(0.0) / per_second;
-    CpuSeconds { user: seconds(11), system: seconds(12) }
-}
-
 /// Writes help, type and one sample of a metric.
-fn metric(out: &mut String, name: &str, kind: &str, help: &str, value: impl std::fmt::Display) {
+pub(crate) fn metric(
+    out: &mut String,
+    name: &str,
+    kind: &str,
+    help: &str,
+    value: impl std::fmt::Display,
+) {
     // Writing into a string does not fail.
     let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} {kind}");
     let _ = writeln!(out, "gridkv_{name} {value}");
@@ -151,8 +109,6 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     for (name, help, value) in gauges {
         metric(&mut out, name, "gauge", help, value);
     }
-    #[cfg(feature = "node")]
-    write_access(&mut out, handle);
     metric(&mut out, "uptime_seconds", "gauge", "Time since the start.", uptime);
     write_sums(&mut out, totals);
     if let Some(log) = &totals.all.log {
@@ -225,71 +181,6 @@ fn stopped_count(handle: &Handle) -> u64 {
     handle.stopped_cores().len() as u64
 }
 
-/// Writes whom the node has refused, and when its certificate ends.
-#[cfg(feature = "node")]
-fn write_access(out: &mut String, handle: &Handle) {
-    let refused = |reason| handle.node().users.refusals.count(reason);
-    let (help, count) = ("Wrong passwords.", refused(Reason::Login));
-    metric(out, "logins_denied_total", "counter", help, count);
-    let help = "Requests that their users had no right to send.";
-    let count = refused(Reason::Command) + refused(Reason::Key);
-    metric(out, "requests_denied_total", "counter", help, count);
-    if let Some(tls_listener) = &handle.node().tls_listener {
-        let help = "When the certificate for clients ends, in seconds since 1970.";
-        let name = "tls_certificate_end_timestamp_seconds";
-        metric(out, name, "gauge", help, tls_listener.certificate_ends_at());
-    }
-}
-
-/// Writes the metrics of the cluster, as this node sees it.
-#[cfg(feature = "node")]
-pub(crate) fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
-    let help = "Whether all keys are served at quorum.";
-    metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
-    for (name, kind, help, value) in status.rows() {
-        metric(out, &format!("cluster_{name}"), kind, help, value);
-    }
-    write_peers(out, &status.peers);
-}
-
-/// Largest number of members with series of their own.
-const PEER_COUNT_MAX: usize = 256;
-
-/// Writes what this node and each member say to each other.
-#[cfg(feature = "node")]
-fn write_peers(out: &mut String, peers: &[PeerStatus]) {
-    type Value = fn(&PeerStatus) -> Option<f64>;
-    #[expect(clippy::cast_precision_loss, reason = "as the reader of the metrics has them")]
-    const fn count(value: u64) -> Option<f64> {
-        Some(value as f64)
-    }
-    let series: [(&str, &str, &str, Value); 7] = [
-        ("links", "gauge", "Open connections with a member.", |it| count(it.links)),
-        ("bytes_in_total", "counter", "Bytes from a member.", |it| count(it.traffic.bytes_in)),
-        ("bytes_out_total", "counter", "Bytes to a member.", |it| count(it.traffic.bytes_out)),
-        ("messages_in_total", "counter", "Messages from a member.", |it| {
-            count(it.traffic.messages_in)
-        }),
-        ("messages_out_total", "counter", "Messages to a member.", |it| {
-            count(it.traffic.messages_out)
-        }),
-        ("queued_bytes", "gauge", "Bytes that wait to be sent to it.", |it| count(it.queued_bytes)),
-        ("round_trip_seconds", "gauge", "Longest smoothed round trip of its connections.", |it| {
-            it.round_trip_us.map(|micros| Duration::from_micros(micros).as_secs_f64())
-        }),
-    ];
-    for (name, kind, help, value) in series {
-        let name = format!("gridkv_cluster_peer_{name}");
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for peer in peers.iter().take(PEER_COUNT_MAX) {
-            let id = peer.id.replace('\\', "\\\\").replace('"', "\\\"");
-            if let Some(value) = value(peer) {
-                let _ = writeln!(out, "{name}{{peer=\"{id}\"}} {value}");
-            }
-        }
-    }
-}
-
 /// Writes the metrics of the shards' logs, for stores that have one.
 fn write_log(out: &mut String, log: &LogStats) {
     let gauges: [(&str, &str, u64); 8] = [
@@ -327,49 +218,6 @@ fn write_log(out: &mut String, log: &LogStats) {
     for (name, help, value) in sums {
         metric(out, &format!("log_{name}_total"), "counter", help, value);
     }
-}
-
-/// Upper bounds of the histogram buckets for the time of requests, in microseconds.
-const BUCKETS_MICROS: [u32; 16] = [
-    10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000,
-    500_000, 1_000_000,
-];
-
-/// Writes histograms of the time and size of requests, by kind of command.
-#[cfg(feature = "node")]
-pub(crate) fn write_taken(out: &mut String, taken: &Taken) {
-    let name = "gridkv_request_seconds";
-    let help = "Time from reading a request to sending its reply.";
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram");
-    for (family, times) in taken.families() {
-        for micros in BUCKETS_MICROS {
-            let count = times.histogram.count_between(0, u64::from(micros) * 1_000);
-            let bound = f64::from(micros) / 1e6;
-            let _ = writeln!(out, "{name}_bucket{{family=\"{family}\",le=\"{bound}\"}} {count}");
-        }
-        let count = times.histogram.len();
-        let _ = writeln!(out, "{name}_bucket{{family=\"{family}\",le=\"+Inf\"}} {count}");
-        let _ = writeln!(out, "{name}_sum{{family=\"{family}\"}} {}", seconds(times.nanos));
-        let _ = writeln!(out, "{name}_count{{family=\"{family}\"}} {count}");
-    }
-    write_sizes(out, "request_bytes", "Sizes of requests.", &taken.requests);
-    write_sizes(out, "reply_bytes", "Sizes of replies.", &taken.replies);
-}
-
-#[cfg(feature = "node")]
-fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
-    let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} histogram");
-    let mut count = 0;
-    for (bits, own) in sizes.counts.iter().enumerate() {
-        count += own;
-        // From 64 bytes to 16 MiB, each four times the one before.
-        if (6..=24).contains(&bits) && bits % 2 == 0 {
-            let bound = (1_u64 << bits) - 1;
-            let _ = writeln!(out, "gridkv_{name}_bucket{{le=\"{bound}\"}} {count}");
-        }
-    }
-    let _ = writeln!(out, "gridkv_{name}_bucket{{le=\"+Inf\"}} {count}");
-    let _ = writeln!(out, "gridkv_{name}_sum {}\ngridkv_{name}_count {count}", sizes.bytes);
 }
 
 /// Writes how busy the cores were, and the longest turns by cause.

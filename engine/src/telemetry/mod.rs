@@ -2,11 +2,11 @@
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
-pub(crate) mod hot_keys;
 pub(crate) mod metrics;
 #[cfg(feature = "otlp")]
 pub(crate) mod otlp;
 pub(crate) mod rates;
+#[cfg(feature = "node")]
 pub(crate) mod requests;
 pub(crate) mod spikes;
 pub(crate) mod turns;

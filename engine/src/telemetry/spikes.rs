@@ -32,7 +32,10 @@ impl Spikes {
             spikes.pop_front();
         }
     }
+}
 
+#[cfg(feature = "node")]
+impl Spikes {
     /// Adds the spikes of another core.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (cause, spikes) in &other.0 {

@@ -125,15 +125,6 @@ impl Turns {
         self.0.borrow_mut().spike_min = spike_min.unwrap_or(Duration::MAX);
     }
 
-    pub(crate) fn spikes(&self) -> Spikes {
-        self.0.borrow().spikes.clone()
-    }
-
-    /// Removes the spikes of the causes that `is_meant` selects. Returns these causes.
-    pub(crate) fn forget_spikes(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
-        self.0.borrow_mut().spikes.forget(is_meant)
-    }
-
     /// Begins a new window when it is time. Called at every tick.
     pub(crate) fn tick(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
@@ -141,13 +132,6 @@ impl Turns {
             windows.before = std::mem::take(&mut windows.present);
             windows.begun_at = now;
         }
-    }
-
-    /// Removes all times, and begins a new window.
-    pub(crate) fn reset(&self, now: Instant) {
-        let mut windows = self.0.borrow_mut();
-        (windows.present, windows.before) = (Window::default(), Window::default());
-        windows.begun_at = now;
     }
 
     #[inline]
@@ -180,6 +164,25 @@ impl Turns {
         let mut longest = Longest(windows.before.clone());
         longest.merge(&Longest(windows.present.clone()));
         longest
+    }
+}
+
+#[cfg(feature = "node")]
+impl Turns {
+    pub(crate) fn spikes(&self) -> Spikes {
+        self.0.borrow().spikes.clone()
+    }
+
+    /// Removes the spikes of the causes that `is_meant` selects. Returns these causes.
+    pub(crate) fn forget_spikes(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
+        self.0.borrow_mut().spikes.forget(is_meant)
+    }
+
+    /// Removes all times, and begins a new window.
+    pub(crate) fn reset(&self, now: Instant) {
+        let mut windows = self.0.borrow_mut();
+        (windows.present, windows.before) = (Window::default(), Window::default());
+        windows.begun_at = now;
     }
 }
 

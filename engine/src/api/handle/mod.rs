@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use gridkv_cluster::replication::{Level, Level as Consistency};
+use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
@@ -26,10 +27,11 @@ use gridkv_storage::{LogStats, Stats};
 
 use crate::api::closure;
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
-use crate::runtime::Runtime;
-use crate::runtime::mailbox::Message;
+use crate::runtime::mailbox::{CallTarget, Message};
+use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 use crate::runtime::spin;
+use crate::runtime::state::CoreState;
 use crate::runtime::tasks::check_yielding;
 
 /// The key of a call, how it is used, and the bytes that the call holds.
@@ -330,9 +332,8 @@ impl Handle {
     /// As [`Handle::get`], [`Error::LogFailed`] and [`Error::NotDurable`]; other shards may have been
     /// cleared.
     pub async fn clear(&self) -> Result<(), Error> {
-        #[cfg(feature = "node")]
-        if self.is_replicated() {
-            return self.clear_cluster().await;
+        if let Some(cluster) = self.node.cluster {
+            return cluster.clear(self).await;
         }
         self.transact(0, Core::flush).await.map(drop).map_err(|failure| match failure {
             Failure::Store(error) => error,
@@ -349,7 +350,7 @@ impl Handle {
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let on_end = move |result| drop(sender.send(result));
-        let call = move |runtime: &mut Runtime| begin(&mut runtime.state.core, Box::new(on_end));
+        let call = move |state: &mut CoreState| begin(&mut state.core, Box::new(on_end));
         self.post(core, Message::Call(Box::new(call))).await?;
         reply.await.map_err(|_| Error::Interrupted)?
     }
@@ -376,6 +377,16 @@ impl Handle {
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
         self.node.is_replicated()
+    }
+
+    /// The state of the cluster, as the control core knows it.
+    pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
+        let cluster_state = self.on_core(CONTROL_CORE, |state: &mut CoreState| {
+            state.core.replication.as_ref().and_then(|replication| replication.state().cloned())
+        });
+        cluster_state
+            .await?
+            .ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {
@@ -484,26 +495,26 @@ impl Handle {
 
     /// Runs `work` on a core. It only looks at state outside the shards, and writes nothing to
     /// them.
-    pub(crate) async fn on_core<T: Send + 'static>(
+    pub(crate) async fn on_core<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnOnce(&mut Runtime) -> T + Send + 'static,
+        work: impl FnOnce(&mut C) -> T + Send + 'static,
     ) -> Result<T, Error> {
         self.start_on_core(core, work).await?.await.map_err(|_| Error::Interrupted)
     }
 
     /// Posts `work` to a core; the receiver gets the result.
-    async fn start_on_core<T: Send + 'static>(
+    async fn start_on_core<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         core: usize,
-        work: impl FnOnce(&mut Runtime) -> T + Send + 'static,
+        work: impl FnOnce(&mut C) -> T + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<T>, Error> {
         let (sender, receiver) = oneshot::async_channel();
-        let call = move |runtime: &mut Runtime| {
+        let call = move |target: &mut C| {
             // The receiver may have been dropped.
-            let _ = sender.send(work(runtime));
+            let _ = sender.send(work(target));
         };
-        self.post(core, Message::Call(Box::new(call))).await?;
+        self.post(core, C::message(Box::new(call))).await?;
         Ok(receiver)
     }
 
@@ -537,9 +548,9 @@ impl Handle {
     }
 
     /// Runs `work` on all cores at the same time.
-    pub(crate) async fn on_all_cores<T: Send + 'static>(
+    pub(crate) async fn on_all_cores<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Runtime) -> T + Clone + Send + 'static,
+        work: impl FnOnce(&mut C) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let core_count = self.node.layout.core_count;
         let mut answers = Vec::with_capacity(core_count);

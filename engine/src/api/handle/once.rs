@@ -163,5 +163,5 @@ impl Once {
 
 /// The bytes of an answer that is a number.
 fn sized(answer: Vec<u8>) -> Result<[u8; 8], Error> {
-    answer.try_into().map_err(|_| Error::Once(crate::OnceRefusal::OtherRequest))
+    answer.try_into().map_err(|_| Error::Once(gridkv_core::error::OnceRefusal::OtherRequest))
 }

@@ -56,27 +56,6 @@ impl Handle {
         self.read(key, copy, Shard::get_versioned).await
     }
 
-    /// The record of `key`, of any type.
-    #[cfg(feature = "node")]
-    pub(crate) async fn get_any(&self, key: &[u8]) -> Result<Option<Versioned>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| {
-            Ok(shard.read_any(shard.key(key))?.map(Versioned::from))
-        };
-        self.on_owner(Access::Read, key.to_vec(), get).await
-    }
-
-    /// The type of the value of `key`.
-    #[cfg(feature = "node")]
-    pub(crate) async fn type_of(
-        &self,
-        key: &[u8],
-    ) -> Result<Option<gridkv_cluster::ValueType>, Error> {
-        let look = |shard: &mut Shard, key: &[u8]| {
-            Ok(shard.look(shard.key(key))?.map(|record| record.value_type))
-        };
-        self.on_owner(Access::Read, key.to_vec(), look).await
-    }
-
     /// Whether `key` has a value.
     ///
     /// # Errors

@@ -8,8 +8,8 @@ use gridkv_core::shards::Shards;
 use super::Handle;
 use crate::api::closure;
 use crate::api::local::{JoinHandle, Local, report};
-use crate::runtime::Runtime;
 use crate::runtime::mailbox::Message;
+use crate::runtime::state::CoreState;
 
 impl Handle {
     /// Runs `work` on the core that owns `key`, with the key's shard: any number of operations at
@@ -177,9 +177,9 @@ impl Handle {
         let (sender, answer) = oneshot::async_channel();
         // The task's calls are not refused while the engine stops.
         let handle = Self { outlasts_closing: true, ..self.clone() };
-        let start = move |runtime: &mut Runtime| {
-            let local = Local::new(handle, runtime.state.shard_access());
-            runtime.state.tasks.spawn_service(report(async { task(local).await }, sender));
+        let start = move |state: &mut CoreState| {
+            let local = Local::new(handle, state.shard_access());
+            state.tasks.spawn_service(report(async { task(local).await }, sender));
         };
         self.post(core, Message::Call(Box::new(start))).await?;
         Ok(JoinHandle { answer })

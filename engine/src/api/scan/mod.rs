@@ -4,8 +4,6 @@
 //! has grown. A key that exists from the first step to the last is found exactly once.
 
 pub(crate) mod ordered;
-#[cfg(feature = "node")]
-pub(crate) mod replicated;
 
 use std::collections::VecDeque;
 use std::ops::{Bound, RangeBounds};
@@ -272,9 +270,8 @@ async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
 }
 
 async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
-    #[cfg(feature = "node")]
-    if handle.is_replicated() {
-        let (mut keys, next) = replicated::step(handle, from, STEP_SLOTS, None).await?;
+    if let Some(cluster) = handle.node().cluster {
+        let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_SLOTS).await?;
         keys.retain(|key| range.contains(key));
         return Ok((keys, next));
     }

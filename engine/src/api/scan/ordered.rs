@@ -20,9 +20,8 @@ type OrderedStep = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 /// The next keys of a range; `None` when a store does not keep their order.
 pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
-    #[cfg(feature = "node")]
-    if handle.is_replicated() {
-        return super::replicated::step_range(handle, range, STEP_KEYS).await;
+    if let Some(cluster) = handle.node().cluster {
+        return cluster.scan_by_key(handle, range, STEP_KEYS).await;
     }
     step_own(handle, range, STEP_KEYS).await
 }

@@ -53,6 +53,8 @@ impl SnapshotTarget {
             target::Kind::S3 { bucket, prefix } => {
                 Ok(Box::new(s3::S3Store::open(bucket, prefix, limits)?))
             }
+            #[cfg(not(feature = "s3"))]
+            target::Kind::S3 { .. } => unreachable!("the target is rejected when it is parsed"),
         }
     }
 }

@@ -38,15 +38,8 @@ pub struct SnapshotTarget {
 
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Kind {
-    Command {
-        program: String,
-        arguments: Vec<String>,
-    },
-    #[cfg(feature = "s3")]
-    S3 {
-        bucket: String,
-        prefix: String,
-    },
+    Command { program: String, arguments: Vec<String> },
+    S3 { bucket: String, prefix: String },
 }
 
 impl SnapshotTarget {
@@ -56,7 +49,6 @@ impl SnapshotTarget {
             Kind::Command { arguments, .. } => {
                 arguments.iter().fold(self.to_string(), |text, it| format!("{text} {it}"))
             }
-            #[cfg(feature = "s3")]
             Kind::S3 { .. } => self.to_string(),
         }
     }
@@ -81,8 +73,11 @@ impl FromStr for SnapshotTarget {
     }
 }
 
-#[cfg(feature = "s3")]
 fn s3(path: &str) -> Result<Kind, String> {
+    if !cfg!(feature = "s3") {
+        return Err("this program was built without S3: build it with `--features s3`, or use command:PROGRAM"
+        .to_owned());
+    }
     let path = path.trim_end_matches('/');
     if !path.split('/').all(is_plain) {
         return Err(
@@ -95,17 +90,10 @@ fn s3(path: &str) -> Result<Kind, String> {
     Ok(Kind::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
 }
 
-#[cfg(not(feature = "s3"))]
-fn s3(_: &str) -> Result<Kind, String> {
-    Err("this program was built without S3: build it with `--features s3`, or use command:PROGRAM"
-        .to_owned())
-}
-
 impl fmt::Display for SnapshotTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             Kind::Command { program, .. } => write!(f, "command:{program}"),
-            #[cfg(feature = "s3")]
             Kind::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
         }
     }

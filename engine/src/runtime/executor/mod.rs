@@ -21,6 +21,7 @@ pub(crate) enum Urgency {
     /// A client, for an answer that takes few steps. The loop of the core runs here too.
     Client,
     /// Background work, and long requests: they yield to everything else.
+    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
     Background,
     /// The embedding service, for whatever it does.
     Service,

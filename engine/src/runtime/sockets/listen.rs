@@ -2,7 +2,7 @@
 
 use std::fs::Permissions;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -173,6 +173,21 @@ pub(crate) fn once_free<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
                 std::thread::sleep(PAUSE);
             }
             taken => return taken,
+        }
+    }
+}
+
+impl ClientAddress {
+    /// The host: this one for a Unix-domain socket.
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.tcp().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
+    }
+
+    /// The address as Redis writes it in `CLIENT LIST`: a socket has port 0.
+    pub(crate) fn in_redis(&self) -> String {
+        match self {
+            Self::Tcp(address) => address.to_string(),
+            Self::Unix(path) => format!("{}:0", path.display()),
         }
     }
 }

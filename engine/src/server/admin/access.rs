@@ -23,6 +23,7 @@ use gridkv_core::commands::table::command_of;
 use super::{HttpRequest, Method};
 use crate::api::handle::Handle;
 use crate::config::{ClientCertificates, Config};
+use crate::runtime::state::CoreState;
 
 /// Domains that nobody can register, and that of services in Kubernetes.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];
@@ -59,7 +60,7 @@ pub(super) fn check(
     if request.origin.as_deref().is_some_and(is_foreign) || is_foreign_order {
         return Err(Refusal::new(403, "a web page of another site may not ask this node\n"));
     }
-    let is_open = node.users.are_open();
+    let is_open = node.server().users.are_open();
     if is_open {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
             let text = "this node has no password, and so answers its own machine only, but for /healthz and \
@@ -76,7 +77,7 @@ pub(super) fn check(
 }
 
 fn asks_for_users(handle: &Handle) -> bool {
-    handle.node().config.admin_auth.unwrap_or_else(|| !handle.node().users.are_open())
+    handle.node().config.admin_auth.unwrap_or_else(|| !handle.node().server().users.are_open())
 }
 
 /// The user of a request that has passed [`check`], for the log; `None` where the port checks no passwords.
@@ -92,7 +93,7 @@ fn is_protected(handle: &Handle) -> bool {
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
     // The setting may have changed since the start. A core that has stopped cannot tell.
     !are_known
-        && block_on(handle.on_core(0, |runtime| runtime.state.settings.is_protected))
+        && block_on(handle.on_core(0, |state: &mut CoreState| state.settings.is_protected))
             .unwrap_or(true)
 }
 
@@ -117,7 +118,7 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
         // If the default user needs no password, none is needed here.
         None => (&b"default"[..], &b""[..]),
     };
-    let Some(user) = handle.node().users.authenticate(name, password) else {
+    let Some(user) = handle.node().server().users.authenticate(name, password) else {
         let text = "a user and a password of the node are needed: GRIDKV_PASSWORD has the password for the \
                     commands of gridkv, and --admin USER@ADDR the user\n";
         let is_guess = request.credentials.is_some();

@@ -71,7 +71,7 @@ impl History {
             // A core that has stopped or hangs gives no samples, which the page shows.
             if let Ok((mut sample, now)) = block_on(look(handle, &before)) {
                 before = now;
-                handle.node().reports.set_times(sample.p99());
+                handle.node().reports().set_times(sample.p99());
                 let mut kept = self.kept();
                 let sample_number = kept.next_number;
                 sample.number = sample_number;
@@ -85,11 +85,11 @@ impl History {
                 let is_due = sample_number.is_multiple_of(REPORT_STEPS);
                 if is_due && handle.is_replicated() {
                     // Without a cluster yet, there is nobody to ask.
-                    let _ = block_on(handle.ask_others());
+                    let _ = block_on(crate::peers::reports::ask_others(handle));
                 }
             }
             if let Ok(health) = block_on(handle.health()) {
-                verdicts.look(&handle.node().events, Instant::now(), &health);
+                verdicts.look(&handle.node().events(), Instant::now(), &health);
             }
         }
     }

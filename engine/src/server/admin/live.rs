@@ -9,8 +9,8 @@ use serde::Serialize;
 use super::history::{History, Sample};
 use super::overview::Overview;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 use crate::server::commands::key_reports::{big_keys, hot_keys};
+use crate::server::driver::ServerCore;
 use crate::telemetry::requests::redaction::name_and_keys;
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
 
@@ -68,7 +68,7 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let slow = |runtime: &mut Runtime| {
+    let slow = |runtime: &mut ServerCore| {
         let entries = runtime.state.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
@@ -86,7 +86,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
-    let config = |runtime: &mut Runtime| runtime.state.settings.to_string();
+    let config = |runtime: &mut ServerCore| runtime.state.settings.to_string();
     Ok(Event {
         overview,
         samples,

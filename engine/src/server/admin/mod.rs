@@ -47,7 +47,7 @@ use crate::peers::changes::Order;
 use crate::runtime::clock::wall_time;
 use crate::runtime::sockets::listen::listen;
 use crate::runtime::sockets::tls::Identity;
-use crate::server::secure::identify;
+use crate::runtime::sockets::tls::identify;
 
 /// Time limit for each write, and for a whole answer.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -265,7 +265,7 @@ fn serve(
     if let Err(Refusal { status, text, is_guess }) = check(&request, &service.handle, client) {
         let reason = if status == 401 { Reason::Login } else { Reason::Command };
         let denied = Denied::new(reason, request.target.as_bytes());
-        let refusals = &service.handle.node().users.refusals;
+        let refusals = &service.handle.node().server().users.refusals;
         refusals.note(denied, "admin", None, client.to_string(), Instant::now());
         if is_guess {
             service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
@@ -301,7 +301,7 @@ fn serve_allowed(
             let user = access::user_of(request, &service.handle);
             let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
             let told = format!("{user}{} has ordered {order}: {}", client.ip(), body.trim_end());
-            service.handle.node().events.note(told);
+            service.handle.node().events().note(told);
             (status, body)
         }
     };
@@ -467,7 +467,7 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept_loss"));
     if path == "/snapshot" {
         let Some(name) = value("name") else { return (400, "name=NAME is needed\n".to_owned()) };
-        return match handle.snapshot_cluster(&name) {
+        return match crate::peers::backup::snapshot_cluster(handle, &name) {
             Ok(taken) => (200, taken + "\n"),
             Err(why) => (409, why + "\n"),
         };
@@ -503,7 +503,7 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
             return (404, format!("not found: {known}\n"));
         }
     };
-    match block_on(handle.order(order)) {
+    match block_on(crate::peers::changes::order(handle, order)) {
         Ok(Ok(done)) => (200, done + "\n"),
         Ok(Err(why)) => (409, why + "\n"),
         Err(error) => (503, format!("{error}\n")),
@@ -518,7 +518,7 @@ fn repair(handle: &Handle, id: Option<String>) -> (u16, String) {
     let Ok(id) = id.map_or_else(|| Ok(wall_time().as_millis()), |id| id.parse()) else {
         return (400, "id must be a number\n".to_owned());
     };
-    match block_on(handle.repair(id)) {
+    match block_on(crate::peers::repair::repair(handle, id)) {
         Ok(status) => (200, format!("{}\n", serde_json::json!(status))),
         Err(error) => (503, format!("{error}\n")),
     }

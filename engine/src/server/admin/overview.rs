@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::api::handle::Handle;
 use crate::peers::events::Event;
 use crate::peers::status::Status;
-use crate::runtime::Runtime;
+use crate::server::driver::ServerCore;
 use crate::telemetry::metrics::Totals;
 
 #[derive(Clone, Debug, Serialize)]
@@ -56,8 +56,9 @@ struct Together {
 
 impl Together {
     async fn collect(handle: &Handle, status: &Status) -> Result<Self, Error> {
-        let others = handle.node().reports.latest().into_iter().map(|(_, report)| report);
-        let all: Vec<Report> = others.chain([handle.report().await?]).collect();
+        let others = handle.node().reports().latest().into_iter().map(|(_, report)| report);
+        let all: Vec<Report> =
+            others.chain([crate::peers::reports::report(handle).await?]).collect();
         let slowest = |at: usize| all.iter().map(|it| it.times[at]).max().unwrap_or(0);
         let quorums = handle.node().config.cluster.quorums();
         let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
@@ -76,7 +77,7 @@ impl Overview {
         let health = handle.health().await?;
         let status = Status::collect(handle).await?;
         let totals = Totals::collect(handle).await?;
-        let memory_limit = |runtime: &mut Runtime| runtime.state.settings.max_memory;
+        let memory_limit = |runtime: &mut ServerCore| runtime.state.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
         let together = match handle.is_replicated() {
             true => Some(Together::collect(handle, &status).await?),
@@ -101,7 +102,7 @@ impl Overview {
             cores: totals.cores.len(),
             busy_cores: all.per_second.busy,
             together,
-            events: node.events.latest(),
+            events: node.events().latest(),
             status,
         })
     }

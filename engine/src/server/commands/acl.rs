@@ -26,7 +26,7 @@ fn exact_texts<'w>(words: &[&'w [u8]]) -> Result<Vec<&'w str>> {
 /// `ACL SETUSER name [rule ...]`
 pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
     let words = exact_texts(&call.arguments[2..])?;
-    let set = call.state.node.users.set(words[0], &words[1..]);
+    let set = call.state.shared.users.set(words[0], &words[1..]);
     set.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();
     Ok(())
@@ -38,7 +38,7 @@ pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
     if names.iter().any(|name| name == DEFAULT) {
         return Err(Failure::text("ERR The 'default' user cannot be removed"));
     }
-    let count = names.iter().filter(|name| call.state.node.users.remove(name)).count();
+    let count = names.iter().filter(|name| call.state.shared.users.remove(name)).count();
     call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
 }
@@ -46,7 +46,7 @@ pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
 /// `ACL GETUSER name`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
-    let Some(user) = call.state.node.users.get(&text(call.arguments[2])) else {
+    let Some(user) = call.state.shared.users.get(&text(call.arguments[2])) else {
         call.reply.null();
         return Ok(());
     };
@@ -81,7 +81,7 @@ fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
 /// `ACL LIST`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
-    let all = call.state.node.users.all();
+    let all = call.state.shared.users.all();
     call.reply.array(all.len());
     for user in all {
         call.reply.bulk(format!("user {} {}", user.name, user.describe()).as_bytes());
@@ -92,7 +92,7 @@ pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
 /// `ACL USERS`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
-    let all = call.state.node.users.all();
+    let all = call.state.shared.users.all();
     call.reply.array(all.len());
     all.iter().for_each(|user| call.reply.bulk(user.name.as_bytes()));
     Ok(())
@@ -131,7 +131,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
 /// `ACL DRYRUN name command ...`
 pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     let name = text(call.arguments[2]);
-    let Some(user) = call.state.node.users.get(&name) else {
+    let Some(user) = call.state.shared.users.get(&name) else {
         return Err(Failure::text(format!("ERR User '{name}' not found")));
     };
     let words = &call.arguments[3..];
@@ -174,7 +174,7 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL LOG [count | RESET]`
 pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
-    let refusals = &call.state.node.users.refusals;
+    let refusals = &call.state.shared.users.refusals;
     let count = match call.arguments.get(2) {
         Some(word) if is_word(word, "RESET") => {
             refusals.clear();
@@ -218,7 +218,7 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL LOAD`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let loaded = call.state.node.users.load();
+    let loaded = call.state.shared.users.load();
     loaded.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();
     Ok(())
@@ -226,7 +226,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL SAVE`
 pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
-    let saved = call.state.node.users.save();
+    let saved = call.state.shared.users.save();
     saved.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();
     Ok(())

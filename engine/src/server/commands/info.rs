@@ -11,11 +11,10 @@ use gridkv_storage::LogStats;
 use super::TaskCall;
 use super::latency::{taken, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
-use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
-use crate::telemetry::metrics::{
-    Totals, peak_resident_bytes, resident_bytes, space_amplification, total_memory_bytes,
-};
+use crate::server::driver::ServerCore;
+use crate::server::metrics::{cpu_seconds, peak_resident_bytes, total_memory_bytes};
+use crate::telemetry::metrics::{Totals, resident_bytes, space_amplification};
 use crate::telemetry::requests::latencies::Taken;
 use crate::telemetry::waits::Waits;
 
@@ -23,7 +22,7 @@ use crate::telemetry::waits::Waits;
 pub(super) fn info(call: TaskCall) -> Task {
     Box::pin(async move {
         let totals = Totals::collect(&call.handle).await?;
-        let settings = |runtime: &mut Runtime| redis_settings(&runtime.state.settings, None);
+        let settings = |runtime: &mut ServerCore| redis_settings(&runtime.state.settings, None);
         let settings = call.handle.on_core(call.core, settings).await?;
         let wanted: Vec<String> =
             call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
@@ -118,12 +117,12 @@ fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
     line(report, "multiplexing_api", if is_portable { "epoll" } else { "io_uring" });
     line(report, "process_id", std::process::id());
     line(report, "run_id", &node.run_id);
-    line(report, "tcp_port", node.tcp_address().map_or(0, |address| address.port()));
-    if let Some(tls_listener) = &node.tls_listener {
+    line(report, "tcp_port", node.server().tcp_address().map_or(0, |address| address.port()));
+    if let Some(tls_listener) = &node.server().tls_listener {
         line(report, "tls_port", tls_listener.address.port());
         line(report, "tls_certificate_ends_at", tls_listener.certificate_ends_at());
     }
-    if let Some(address) = node.admin_address.get() {
+    if let Some(address) = node.server().admin_address.get() {
         line(report, "admin_address", address);
         line(report, "admin_tls", u8::from(node.config.admin_tls));
     }
@@ -153,7 +152,7 @@ fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
     let peak = peak_resident_bytes().max(used);
     line(report, "used_memory_peak", peak);
     line(report, "used_memory_peak_human", human(peak));
-    line(report, "used_memory_startup", totals.startup_bytes());
+    line(report, "used_memory_startup", totals.startup_bytes);
     line(report, "used_memory_dataset", totals.all.store.memory_bytes);
     line(report, "used_memory_fragmentation", totals.all.store.fragmentation_bytes);
     line(report, "used_memory_clients", totals.all.client_bytes);
@@ -263,7 +262,7 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
     line(report, "tracking_total_items", figures.totals.all.tracking_counts[1]);
     line(report, "tracking_total_prefixes", figures.totals.all.tracking_counts[2]);
     line(report, "total_error_replies", counters.errors.total);
-    let refusals = &call.handle.node().users.refusals;
+    let refusals = &call.handle.node().server().users.refusals;
     for (name, reason) in [
         ("auth", Reason::Login),
         ("cmd", Reason::Command),
@@ -300,7 +299,7 @@ fn info_replication(report: &mut String, _: &TaskCall, _: &Figures) {
 }
 
 fn info_cpu(report: &mut String, _: &TaskCall, _: &Figures) {
-    let usage = crate::telemetry::metrics::cpu_seconds();
+    let usage = cpu_seconds();
     line(report, "used_cpu_sys", format!("{:.6}", usage.system));
     line(report, "used_cpu_user", format!("{:.6}", usage.user));
 }

@@ -11,15 +11,15 @@ use super::TaskCall;
 use super::latency::number;
 use super::node::Task;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
-use crate::telemetry::hot_keys::HotKey;
+use crate::server::driver::ServerCore;
+use crate::telemetry::requests::hot_keys::HotKey;
 
 /// Default number of keys in a report.
 const COUNT: usize = 10;
 
 /// The keys with the most requests by this node's clients.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
-    let hot = |runtime: &mut Runtime| runtime.state.hot_keys.hot(runtime.state.now);
+    let hot = |runtime: &mut ServerCore| runtime.state.hot_keys.hot(runtime.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
@@ -37,7 +37,7 @@ pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
-    let large = |runtime: &mut Runtime| runtime.state.hot_keys.large().to_vec();
+    let large = |runtime: &mut ServerCore| runtime.state.hot_keys.large().to_vec();
     let seen = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in seen.into_iter().flatten() {
@@ -45,7 +45,7 @@ pub(crate) async fn big_keys(
         *most = bytes.max(*most);
     }
     let wanted: Vec<Vec<u8>> = by_key.keys().cloned().collect();
-    let measure = move |runtime: &mut Runtime| {
+    let measure = move |runtime: &mut ServerCore| {
         let mut found = Vec::new();
         for bytes in &wanted {
             let key = Key::new(runtime.state.core.shards.token_key(), bytes);
@@ -71,7 +71,7 @@ pub(crate) async fn big_keys(
         }
     }
     if !gone.is_empty() {
-        let forget = move |runtime: &mut Runtime| {
+        let forget = move |runtime: &mut ServerCore| {
             runtime.state.hot_keys.forget_large(|key| gone.iter().any(|it| it == key));
         };
         handle.on_all_cores(forget).await?;

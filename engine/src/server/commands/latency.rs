@@ -11,7 +11,7 @@ use gridkv_core::resp::Reply;
 use super::TaskCall;
 use super::node::Task;
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
+use crate::server::driver::ServerCore;
 use crate::telemetry::requests::latencies::{Taken, Times};
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
 use crate::telemetry::spikes::Spikes;
@@ -19,7 +19,7 @@ use crate::telemetry::spikes::Spikes;
 /// The latencies of commands, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
     let cores = handle
-        .on_all_cores(|runtime: &mut Runtime| runtime.state.latencies.taken().clone())
+        .on_all_cores(|runtime: &mut ServerCore| runtime.state.latencies.taken().clone())
         .await?;
     let mut all = Taken::default();
     cores.iter().for_each(|core| all.add(core));
@@ -27,7 +27,8 @@ pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
 }
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
-    let cores = handle.on_all_cores(|runtime: &mut Runtime| runtime.state.turns.spikes()).await?;
+    let cores =
+        handle.on_all_cores(|runtime: &mut ServerCore| runtime.state.turns.spikes()).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -128,7 +129,7 @@ pub(crate) fn history(call: TaskCall) -> Task {
 pub(crate) fn reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
-        let forget = move |runtime: &mut Runtime| {
+        let forget = move |runtime: &mut ServerCore| {
             runtime
                 .state
                 .turns
@@ -147,7 +148,7 @@ pub(crate) fn reset(call: TaskCall) -> Task {
 pub(crate) fn doctor(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
-        let threshold = |runtime: &mut Runtime| runtime.state.settings.latency_threshold;
+        let threshold = |runtime: &mut ServerCore| runtime.state.settings.latency_threshold;
         let threshold = call.handle.on_core(call.core, threshold).await?;
         let mut report = String::new();
         let Some(threshold) = threshold else {
@@ -229,7 +230,7 @@ fn entry_count(word: &[u8]) -> Result<usize, Failure> {
 }
 
 async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(), Failure> {
-    let entries = move |runtime: &mut Runtime| {
+    let entries = move |runtime: &mut ServerCore| {
         runtime.state.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
     let mut all: Vec<SlowEntry> =
@@ -256,7 +257,10 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(
 pub(crate) fn log_len(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
-        let lens = call.handle.on_all_cores(move |runtime| runtime.state.slowlog.len(kind)).await?;
+        let lens = call
+            .handle
+            .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.len(kind))
+            .await?;
         call.reply(|reply| reply.integer(len_integer(lens.into_iter().sum())));
         Ok(())
     })
@@ -266,7 +270,9 @@ pub(crate) fn log_len(call: TaskCall) -> Task {
 pub(crate) fn log_reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
-        call.handle.on_all_cores(move |runtime| runtime.state.slowlog.clear(kind)).await?;
+        call.handle
+            .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.clear(kind))
+            .await?;
         call.reply_ok();
         Ok(())
     })

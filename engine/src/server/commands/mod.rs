@@ -11,6 +11,7 @@ mod node;
 pub(crate) mod pausing;
 mod persistence;
 mod pubsub;
+mod reads;
 mod scan;
 pub(crate) mod scope;
 mod scripts;
@@ -32,9 +33,9 @@ use gridkv_core::resp::{Protocol, Reply};
 use self::scope::Caller;
 use super::session::Client;
 use crate::api::handle::Handle;
-use crate::runtime::CoreState;
 use crate::runtime::executor::Urgency;
 use crate::runtime::tasks::Pieces;
+use crate::server::state::ServerState;
 
 /// A command about the connection.
 pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result<(), Failure>;
@@ -51,7 +52,7 @@ pub(crate) enum Handler {
 /// A command about the connection or the node, on the client's own core.
 pub(crate) struct SessionCall<'a, 'r> {
     pub(crate) client: &'a mut Client,
-    pub(crate) state: &'a mut CoreState,
+    pub(crate) state: &'a mut ServerState,
     pub(crate) arguments: &'a [&'a [u8]],
     pub(crate) reply: Reply<'r>,
 }

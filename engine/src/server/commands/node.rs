@@ -14,7 +14,7 @@ use super::session::describe;
 use super::{SessionCall, TaskCall};
 use crate::api::settings::{NewValues, Unchanged};
 use crate::config::{ClientAddress, Config};
-use crate::runtime::Runtime;
+use crate::server::driver::ServerCore;
 use crate::server::session::Client;
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
@@ -177,7 +177,7 @@ pub(super) fn config_set(call: TaskCall) -> Task {
                 )));
             }
         }
-        call.handle.node().changed.note(&changes);
+        call.handle.node().server().changed.note(&changes);
         call.reply_ok();
         Ok(())
     })
@@ -188,7 +188,7 @@ pub(super) fn config_rewrite(call: TaskCall) -> Task {
     Box::pin(async move {
         let node = call.handle.node();
         let none = || Failure::text("ERR The server is running without a config file");
-        let written = node.changed.write(node.config.file.as_ref().ok_or_else(none)?);
+        let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(none)?);
         written.map_err(|why| Failure::text(format!("ERR Rewriting config file: {why}")))?;
         call.reply_ok();
         Ok(())
@@ -198,7 +198,7 @@ pub(super) fn config_rewrite(call: TaskCall) -> Task {
 /// `CONFIG RESETSTAT`
 pub(super) fn config_reset_stat(call: TaskCall) -> Task {
     Box::pin(async move {
-        call.handle.on_all_cores(Runtime::reset_stats).await?;
+        call.handle.on_all_cores(ServerCore::reset_stats).await?;
         call.reply_ok();
         Ok(())
     })
@@ -219,7 +219,7 @@ pub(super) fn client_list(call: TaskCall) -> Task {
             }
             Some(_) => return Err(Failure::Syntax),
         }
-        let list = move |runtime: &mut Runtime| {
+        let list = move |runtime: &mut ServerCore| {
             let describe = |session: &crate::server::session::Session| {
                 let line = describe(
                     &session.client,
@@ -313,7 +313,7 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
             parse_kill(&call)?
         };
         let own = call.client_id;
-        let kill = move |runtime: &mut Runtime| kill_on_core(runtime, &filter, own);
+        let kill = move |runtime: &mut ServerCore| kill_on_core(runtime, &filter, own);
         let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
         match (is_old_form, killed) {
             (true, 0) => return Err(Failure::text("ERR No such client")),
@@ -328,7 +328,7 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
 
 /// Closes the selected clients. The client that has sent the command is closed after it has the
 /// reply.
-fn kill_on_core(runtime: &mut Runtime, filter: &KillFilter, own: u64) -> usize {
+fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
     let now = runtime.state.now;
     let is_address = |wanted: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
         wanted.as_ref().is_none_or(|wanted| {
@@ -395,8 +395,10 @@ pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
 /// `DEBUG SLEEP seconds`: this client waits; others are served.
 pub(super) fn debug_sleep(call: TaskCall) -> Task {
     Box::pin(async move {
-        let is_enabled =
-            call.handle.on_core(call.core, |runtime| runtime.state.settings.debug_commands).await?;
+        let is_enabled = call
+            .handle
+            .on_core(call.core, |runtime: &mut ServerCore| runtime.state.settings.debug_commands)
+            .await?;
         check_debug(is_enabled)?;
         let seconds = text(&call.arguments[2]).parse::<f64>().ok();
         let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());

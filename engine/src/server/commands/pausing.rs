@@ -7,7 +7,8 @@ use gridkv_core::commands::{Command, Flag, Run, integer, is_word};
 
 use super::TaskCall;
 use super::node::Task;
-use crate::runtime::{Paused, Runtime};
+use crate::server::driver::ServerCore;
+use crate::server::state::Paused;
 
 impl Paused {
     /// Whether a command waits. Commands about connections never do, so that a client can end the pause.
@@ -36,7 +37,7 @@ pub(crate) fn pause(call: TaskCall) -> Task {
             Some(_) => return Err(Failure::Syntax),
         };
         let wanted = Paused { until, all };
-        let apply = move |runtime: &mut Runtime| {
+        let apply = move |runtime: &mut ServerCore| {
             runtime.state.paused = Some(wanted.and(runtime.state.paused));
         };
         call.handle.on_all_cores(apply).await?;
@@ -48,13 +49,13 @@ pub(crate) fn pause(call: TaskCall) -> Task {
 /// `CLIENT UNPAUSE`
 pub(crate) fn unpause(call: TaskCall) -> Task {
     Box::pin(async move {
-        call.handle.on_all_cores(Runtime::end_pause).await?;
+        call.handle.on_all_cores(ServerCore::end_pause).await?;
         call.reply_ok();
         Ok(())
     })
 }
 
-impl Runtime {
+impl ServerCore {
     /// Ends the pause, and serves the requests that have waited.
     pub(crate) fn end_pause(&mut self) {
         self.state.paused = None;

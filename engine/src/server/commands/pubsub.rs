@@ -13,7 +13,7 @@ use gridkv_core::shard::KEY_BYTES_MAX;
 
 use super::node::Task;
 use super::{SessionCall, TaskCall};
-use crate::runtime::Runtime;
+use crate::server::driver::ServerCore;
 use crate::server::feed::near_caches::PREFIX_COUNT_MAX;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -85,7 +85,7 @@ pub(super) fn tracking(call: TaskCall) -> Task {
         let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
         if let Some(id) = redirect.map(i64::cast_unsigned) {
             let find =
-                move |runtime: &mut Runtime| runtime.server.find_target(&mut runtime.state, id);
+                move |runtime: &mut ServerCore| runtime.server.find_target(&mut runtime.state, id);
             let core =
                 call.handle.on_all_cores(find).await?.into_iter().position(|is_here| is_here);
             let core = core.ok_or_else(|| {
@@ -94,7 +94,7 @@ pub(super) fn tracking(call: TaskCall) -> Task {
             options.iter_mut().for_each(|it| it.redirect = Some(ClientAt { id, core }));
         }
         let connection = call.reply_slot.connection.into();
-        let track = move |runtime: &mut Runtime| {
+        let track = move |runtime: &mut ServerCore| {
             runtime.server.track(&mut runtime.state, connection, options)
         };
         call.handle.on_core(call.core, track).await??;

@@ -15,11 +15,13 @@ use gridkv_core::walk::STEP_SLOTS;
 use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::TaskCall;
+use super::reads::type_of;
 use super::scope::leaders_of;
 use super::sync::all;
 use crate::api::handle::Handle;
-use crate::api::scan::{replicated, step_own};
+use crate::api::scan::step_own;
 use crate::peers::redis_view::Leaders;
+use crate::peers::scan as replicated;
 
 type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 
@@ -67,7 +69,7 @@ async fn of_type(
     let mut kept = Vec::new();
     for keys in keys.chunks(READ_COUNT) {
         for (key, found) in
-            keys.iter().zip(all(keys.iter().map(|key| handle.type_of(key)).collect()).await)
+            keys.iter().zip(all(keys.iter().map(|key| type_of(handle, key)).collect()).await)
         {
             kept.extend((found? == wanted).then(|| key.clone()));
         }

@@ -128,7 +128,7 @@ pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failu
         Choice::Fixed(Scope::Led) => None,
         Choice::Divides(told) => told,
     };
-    let present = call.handle.leaders().await?;
+    let present = crate::peers::redis_view::leaders(&call.handle).await?;
     if told.as_ref().is_some_and(|told| !told.are_same(&present)) {
         return Ok(None);
     }

@@ -17,7 +17,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
     let text = call.arguments[2];
     #[cfg(feature = "scripts")]
     gridkv_core::scripts::lua::check(call.state.core.effort().clock(), text)?;
-    call.state.scripts.add(&call.state.node.scripts, text);
+    call.state.scripts.add(&call.state.shared.scripts, text);
     call.reply.bulk(digest(text).as_bytes());
     Ok(())
 }
@@ -27,7 +27,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
-        let is_known = call.state.scripts.find(&call.state.node.scripts, digest).is_ok();
+        let is_known = call.state.scripts.find(&call.state.shared.scripts, digest).is_ok();
         call.reply.integer(i64::from(is_known));
     }
     Ok(())
@@ -36,7 +36,7 @@ pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
-    call.state.node.scripts.clear();
+    call.state.shared.scripts.clear();
     call.reply.ok();
     Ok(())
 }

@@ -11,8 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::SessionCall;
 use super::docs::checked_pattern;
 use crate::config::ClientAddress;
-use crate::runtime::CoreState;
 use crate::server::session::{Client, ReplyMode};
+use crate::server::state::ServerState;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -70,7 +70,7 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 #[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
 pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
-    let users = &call.state.node.users;
+    let users = &call.state.shared.users;
     let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
     let certified = certified.filter(|user| user.is_on);
     call.client.is_authenticated = certified.is_some() || users.are_open();
@@ -93,7 +93,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
-            if call.state.node.users.are_open() {
+            if call.state.shared.users.are_open() {
                 return Err(Failure::text(
                     "ERR AUTH <password> called without any password configured for the default \
                      user. Are you sure your configuration is correct?",
@@ -108,10 +108,10 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-fn authenticate(client: &mut Client, state: &CoreState, user: &[u8], password: &[u8]) -> Result {
-    let Some(found) = state.node.users.authenticate(user, password) else {
-        let known = state.node.users.get(&text(user));
-        state.node.users.refusals.note(
+fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
+    let Some(found) = state.shared.users.authenticate(user, password) else {
+        let known = state.shared.users.get(&text(user));
+        state.shared.users.refusals.note(
             Denied::login(),
             "toplevel",
             known.as_deref(),
@@ -215,7 +215,7 @@ pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
 /// `memory`: all bytes that it takes, and those of replies that it has not read.
 pub(super) fn describe(
     client: &Client,
-    state: &CoreState,
+    state: &ServerState,
     memory_bytes: usize,
     unread_bytes: usize,
 ) -> String {
@@ -359,7 +359,7 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let all = super::node::redis_settings(&call.state.settings, call.state.node.tcp_address());
+    let all = super::node::redis_settings(&call.state.settings, call.state.shared.tcp_address());
     let matches = |name: &str| {
         patterns.iter().any(|pattern| gridkv_core::glob::matches(pattern, name.as_bytes()))
     };

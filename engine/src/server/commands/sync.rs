@@ -21,11 +21,12 @@ use gridkv_core::shard::{Key, Versioned};
 use gridkv_core::shards::{Shards, for_all};
 use gridkv_core::walk::Cursor;
 
+use super::reads::get_any;
 use super::{SessionCall, TaskCall};
 use crate::api::handle::Handle;
-use crate::runtime::Runtime;
 use crate::runtime::clock::wall_time;
 use crate::runtime::executor::pause;
+use crate::server::driver::ServerCore;
 
 /// While a client has not read this many bytes, no further piece is made.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
@@ -60,7 +61,7 @@ pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Fai
         send(&call, out).await?;
         let client_id = call.client_id;
         call.handle
-            .on_core(call.core, move |runtime: &mut Runtime| runtime.server.finish(client_id))
+            .on_core(call.core, move |runtime: &mut ServerCore| runtime.server.finish(client_id))
             .await?;
         Ok(())
     })
@@ -73,7 +74,7 @@ async fn read(
 ) -> Result<Vec<(Vec<u8>, Option<Versioned>)>, Error> {
     if handle.is_replicated() {
         let keys = keys.split_off(keys.len().saturating_sub(READ_COUNT));
-        let records = all(keys.iter().map(|key| handle.get_any(key)).collect()).await;
+        let records = all(keys.iter().map(|key| get_any(handle, key)).collect()).await;
         let records: Result<Vec<_>, Error> = records.into_iter().collect();
         return Ok(keys.into_iter().zip(records?).collect());
     }
@@ -120,7 +121,7 @@ pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     loop {
         let reply_slot = call.reply_slot;
-        let stream = move |runtime: &mut Runtime| {
+        let stream = move |runtime: &mut ServerCore| {
             runtime.server.stream(&mut runtime.state, reply_slot, piece)
         };
         match call.handle.on_core(call.core, stream).await? {

@@ -33,6 +33,7 @@ use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
 
 use super::TaskCall;
+use super::reads::{get_any, type_of};
 use crate::api::handle::Handle;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -68,7 +69,7 @@ pub(super) fn copy_in_steps(call: TaskCall) -> Task {
 }
 
 async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move) -> Result<Moved> {
-    let Some(found) = handle.get_any(source).await? else { return Ok(Moved::NoSource) };
+    let Some(found) = get_any(handle, source).await? else { return Ok(Moved::NoSource) };
     let Versioned { value, value_type, expires_at, .. } = found;
     let is_written = if value_type == ValueType::String {
         let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
@@ -157,7 +158,7 @@ pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
         let command = command_of(words[0], || None).expect("the command is in the table");
         let mut keys = BTreeSet::new();
         for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
-            let record = call.handle.get_any(key).await?;
+            let record = get_any(&call.handle, key).await?;
             found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
         }
         let token = found.first().map_or(Token::MIN, |found| found.token);
@@ -226,7 +227,7 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
 /// The values of the first two arguments; empty for a key without one.
 async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let (a, b) = (&call.arguments[1], &call.arguments[2]);
-    if [call.handle.type_of(a).await?, call.handle.type_of(b).await?]
+    if [type_of(&call.handle, a).await?, type_of(&call.handle, b).await?]
         .contains(&Some(ValueType::Hash))
     {
         return Err(Failure::text("ERR The specified keys must contain string values"));

@@ -17,8 +17,8 @@ use gridkv_cluster::ValueType;
 use super::messages::limits;
 use super::{Feed, Told};
 use crate::api::changes::FollowedItem;
-use crate::runtime::CoreState;
 use crate::server::Server;
+use crate::server::state::ServerState;
 
 /// Largest number of changes that are sent in a turn, and the time after which no more are sent, so that
 /// other clients are served.
@@ -26,10 +26,10 @@ const CHANGE_COUNT_TURN: usize = 256;
 const TIME_TURN: Duration = Duration::from_micros(500);
 
 impl Server {
-    pub(super) fn tell_events(&mut self, state: &mut CoreState, told: &mut Told) {
+    pub(super) fn tell_events(&mut self, state: &mut ServerState, told: &mut Told) {
         let (now, limits) = (state.instant(), limits(state));
         let Feed { changes: Some(changes), fanout, .. } = &mut state.feed else { return };
-        let mut queues = self.queues(&mut state.counters, state.now, told);
+        let mut queues = self.queues(&mut state.base.counters, state.base.now, told);
         let begun_at = Instant::now();
         for _ in (0..CHANGE_COUNT_TURN).take_while(|_| begun_at.elapsed() < TIME_TURN) {
             let found = changes.find(|found| match found {

@@ -11,16 +11,16 @@ use gridkv_core::reply_to::ReplySlot;
 use gridkv_net::ring::ConnectionId;
 
 use super::{Told, listening};
-use crate::runtime::CoreState;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::state::ServerState;
 use crate::telemetry::counters::Counters;
 
 /// However low `waiting_limit` is, the shared frames may hold this many messages of the maximum size.
 const SHARED_MESSAGE_COUNT_MIN: usize = 4;
 
-pub(super) fn limits(state: &CoreState) -> Limits {
-    let settings = &state.settings;
+pub(super) fn limits(state: &ServerState) -> Limits {
+    let settings = &state.base.settings;
     Limits {
         backlog_bytes: settings.output_limit,
         shared_bytes: settings.waiting_limit.max(SHARED_MESSAGE_COUNT_MIN * settings.max_value),
@@ -98,7 +98,7 @@ impl Server {
     #[inline]
     pub(crate) fn publish_attached<'b>(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         reply_slot: ReplySlot,
         bytes: &'b [u8],
     ) -> &'b [u8] {
@@ -115,7 +115,7 @@ impl Server {
     }
 
     /// Takes a batch of a router. Invalidations do not wait behind messages.
-    pub(crate) fn on_delivery(&mut self, state: &mut CoreState, mut delivery: Delivery) {
+    pub(crate) fn on_delivery(&mut self, state: &mut ServerState, mut delivery: Delivery) {
         let mut told = Told::default();
         if delivery.is_flushed || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
@@ -133,17 +133,17 @@ impl Server {
         self.send_told(state, told);
     }
 
-    pub(super) fn tell_messages(&mut self, state: &mut CoreState, told: &mut Told) {
+    pub(super) fn tell_messages(&mut self, state: &mut ServerState, told: &mut Told) {
         let (now, limits) = (state.instant(), limits(state));
-        let was_backlogged = state.routing.router.is_backlogged();
-        state.core.effort().renew();
+        let was_backlogged = state.base.routing.router.is_backlogged();
+        state.base.core.effort().renew();
         state.feed.fanout.deliver(
             now,
             limits,
-            &mut self.queues(&mut state.counters, state.now, told),
+            &mut self.queues(&mut state.base.counters, state.base.now, told),
         );
         if was_backlogged {
-            state.node.ports.iter().for_each(|port| port.bell().ring());
+            state.base.node.ports.iter().for_each(|port| port.bell().ring());
         }
     }
 }

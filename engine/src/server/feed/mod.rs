@@ -20,7 +20,7 @@ use gridkv_net::ring::ConnectionId;
 use super::Server;
 use super::session::{Client, Phase, Session};
 use crate::api::changes::Changes;
-use crate::runtime::CoreState;
+use crate::server::state::ServerState;
 
 #[derive(Debug)]
 pub(crate) struct Feed {
@@ -55,7 +55,7 @@ impl Feed {
 
     /// Subscribes a client to messages from now on.
     pub(crate) fn subscribe(
-        state: &mut CoreState,
+        state: &mut ServerState,
         client: &Client,
         connection: ConnectionId,
         kind: TopicKind,
@@ -64,7 +64,7 @@ impl Feed {
         let (owner, now) = (state.owner(&client.user), state.instant());
         let feed = &mut state.feed;
         if is_for_events(kind, name) && feed.changes.is_none() {
-            match Changes::on_core(&state.node, state.id) {
+            match Changes::on_core(&state.base.node, state.base.id) {
                 Ok(changes) => feed.changes = Some(changes),
                 // A client that names events would wait in vain.
                 Err(error) if name.starts_with(b"__key") => return Err(error.into()),
@@ -133,8 +133,8 @@ impl Told {
 impl Server {
     /// Has all clients follow a change of users: those whose user is gone are disconnected, also if they only listen.
     /// Called each turn.
-    pub(crate) fn visit_users(&mut self, state: &mut CoreState) {
-        let version = state.node.users.version();
+    pub(crate) fn visit_users(&mut self, state: &mut ServerState) {
+        let version = state.shared.users.version();
         if self.users_version == version {
             return;
         }
@@ -155,7 +155,7 @@ impl Server {
 
     /// Sends what waits, up to the bounds of a turn.
     #[inline]
-    pub(crate) fn tell_subscribers(&mut self, state: &mut CoreState) {
+    pub(crate) fn tell_subscribers(&mut self, state: &mut ServerState) {
         if state.feed.has_more() {
             let mut told = Told::default();
             self.tell_messages(state, &mut told);
@@ -168,7 +168,7 @@ impl Server {
     }
 
     /// Has the output of these connections sent, and closes those that have left too much unread.
-    fn send_told(&mut self, state: &mut CoreState, told: Told) {
+    fn send_told(&mut self, state: &mut ServerState, told: Told) {
         for id in told.0 {
             let mut session = self.take(id).expect("the subscriber has a session");
             session.is_told = false;

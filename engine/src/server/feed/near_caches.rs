@@ -14,9 +14,9 @@ use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
 use super::{Feed, Told, listening};
-use crate::runtime::CoreState;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::state::ServerState;
 
 const CHANGES: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
 /// Most prefixes of one client: each batch of changes is searched for all of them.
@@ -105,7 +105,7 @@ fn invalidate(
 
 impl Server {
     /// Lets other clients redirect to this one. Returns whether it is on this core.
-    pub(crate) fn find_target(&self, state: &mut CoreState, client: u64) -> bool {
+    pub(crate) fn find_target(&self, state: &mut ServerState, client: u64) -> bool {
         let found = self.sessions().find(|session| session.client.id == client);
         found.inspect(|session| _ = state.feed.targets.insert(client, session.connection)).is_some()
     }
@@ -113,7 +113,7 @@ impl Server {
     /// Begins or changes the tracking of a client; `None` ends it.
     pub(crate) fn track(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         id: ConnectionId,
         options: Option<Options>,
     ) -> Result<(), Failure> {
@@ -145,8 +145,8 @@ impl Server {
             _share: share,
         };
         if client.tracking.replace(Box::new(tracking)).is_none() {
-            state.feed.directory.add(&CHANGES, Subscriber::Client(state.id));
-            state.node.announce_interest();
+            state.feed.directory.add(&CHANGES, Subscriber::Client(state.base.id));
+            state.base.node.announce_interest();
         }
         state.feed.trackers.insert(client.id, options, id);
         Ok(())
@@ -155,7 +155,7 @@ impl Server {
     /// Tells the clients of this core of changed keys; `None` for all keys.
     pub(super) fn tell_changes(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         entries: Option<&[u8]>,
         told: &mut Told,
     ) {
@@ -180,8 +180,9 @@ impl Server {
                 None => invalidate(session, keys, false, told),
                 Some(to) => {
                     let keys = keys.map(|keys| keys.iter().map(|key| key.to_vec()).collect());
-                    let from = ClientAt { id, core: state.id };
+                    let from = ClientAt { id, core: state.base.id };
                     state
+                        .base
                         .routing
                         .router
                         .redirect(to.core, Redirect::Keys { from, to: to.id, keys });
@@ -192,7 +193,7 @@ impl Server {
 
     pub(super) fn on_redirect(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         redirect: Redirect,
         told: &mut Told,
     ) {
@@ -201,7 +202,9 @@ impl Server {
                 match state.feed.targets.get(&to).and_then(|id| listening(&mut self.sessions, *id))
                 {
                     Some(session) => invalidate(session, keys.as_deref(), true, told),
-                    None => state.routing.router.redirect(from.core, Redirect::Broken(from.id)),
+                    None => {
+                        state.base.routing.router.redirect(from.core, Redirect::Broken(from.id))
+                    }
                 }
             }
             Redirect::Broken(client) => {

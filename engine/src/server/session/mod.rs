@@ -40,7 +40,8 @@ use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
 use super::secure::Seal;
-use crate::runtime::{CoreState, Sizes};
+use crate::server::state::ServerState;
+use crate::server::state::Sizes;
 use crate::telemetry::requests::latencies::{Begun, HeldRequests};
 
 pub(crate) use self::client::{Client, ReplyMode};
@@ -209,7 +210,7 @@ impl Session {
 
     /// Serves `input`, which continues the rest of the last call, as far as possible. Returns the
     /// number of bytes that it has finished with, and the reason why it stopped.
-    pub(super) fn advance(&mut self, state: &mut CoreState, input: &[u8]) -> (usize, Pause) {
+    pub(super) fn advance(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
             // The remaining requests of a transaction come before newer input.
@@ -235,7 +236,7 @@ impl Session {
         }
     }
 
-    fn serve(&mut self, state: &mut CoreState, input: &[u8]) -> (usize, Pause) {
+    fn serve(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
             if self.steps.is_some() {
@@ -295,7 +296,7 @@ impl Session {
 
     /// The reason why no request may be begun now, of any kind.
     #[inline]
-    fn hindrance(&self, state: &CoreState) -> Option<Pause> {
+    fn hindrance(&self, state: &ServerState) -> Option<Pause> {
         if self.piecewise.as_ref().is_some_and(|it| it.has_one_reply()) {
             // A command must not wait for its own reply, which is short.
             return None;
@@ -311,13 +312,13 @@ impl Session {
     }
 
     /// Whether it could go on, if it has paused for its replies.
-    pub(super) fn may_go_on(&self, state: &CoreState) -> bool {
+    pub(super) fn may_go_on(&self, state: &ServerState) -> bool {
         self.hindrance(state).is_none()
     }
 
     /// Whether it holds or waits for so many replies that no more may be requested.
     #[inline]
-    fn is_full(&self, state: &CoreState) -> bool {
+    fn is_full(&self, state: &ServerState) -> bool {
         let expected_bytes = state.bytes_of_values(self.replies.waiting_value_count());
         self.replies.waiting_count() >= self.window
             || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
@@ -326,7 +327,7 @@ impl Session {
     /// Parses requests from `consumed` on, hashes their keys, and prefetches their records.
     fn parse(
         &mut self,
-        state: &CoreState,
+        state: &ServerState,
         input: &[u8],
         mut consumed: usize,
         batch: &mut ParsedRequests,
@@ -388,7 +389,7 @@ impl Session {
         self.parser.announced_len()
     }
 
-    fn limits(&self, state: &CoreState) -> Limits {
+    fn limits(&self, state: &ServerState) -> Limits {
         let bulk_bytes_max = state.settings.max_value.max(KEY_BYTES_MAX);
         let limits = Limits::new(bulk_bytes_max, state.settings.input_limit);
         if self.client.is_authenticated { limits } else { limits.unauthenticated() }
@@ -415,7 +416,7 @@ impl Session {
     /// replies.
     fn execute(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         input: &[u8],
         requests: &mut [Parsed],
     ) -> Option<(usize, Option<Pause>)> {
@@ -481,7 +482,7 @@ impl Session {
     #[inline]
     fn check_and_admit(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         (command, token): (&'static Command, Token),
         arguments: &[&[u8]],
         request_bytes: usize,
@@ -506,7 +507,7 @@ impl Session {
     /// Tasks and transactions reach other cores on ways of their own, which could be faster, so earlier requests are
     /// answered first.
     #[inline]
-    fn must_await_all(&self, state: &CoreState, parsed: &Parsed) -> bool {
+    fn must_await_all(&self, state: &ServerState, parsed: &Parsed) -> bool {
         let has_own_way = |command: &Command| {
             command.has_own_way() || reads::is_isolated(state, command, parsed.arguments.len())
         };
@@ -571,17 +572,17 @@ impl Session {
     /// Looks up the client's user again if users have changed. Returns `false` if the client is disconnected, because
     /// its user is gone.
     #[inline]
-    pub(super) fn follow_users(&mut self, state: &CoreState) -> bool {
-        if state.node.users.version() != self.client.users_version {
+    pub(super) fn follow_users(&mut self, state: &ServerState) -> bool {
+        if state.shared.users.version() != self.client.users_version {
             self.look_up_user(state);
         }
         self.phase == Phase::Serving
     }
 
     #[cold]
-    fn look_up_user(&mut self, state: &CoreState) {
-        self.client.users_version = state.node.users.version();
-        match state.node.users.get(&self.client.user.name) {
+    fn look_up_user(&mut self, state: &ServerState) {
+        self.client.users_version = state.shared.users.version();
+        match state.shared.users.get(&self.client.user.name) {
             Some(user) if user.is_on => {
                 self.client.user = user;
                 if !state.feed.may_keep(&self.client) {
@@ -656,7 +657,7 @@ impl Session {
 /// The reason why a command on a key has to wait before it is begun. Other commands are always
 /// served, so that a core with a slow disk or neighbour can still be asked for its state.
 #[inline]
-fn blocks(state: &CoreState, command: &Command, token: Token) -> Option<Pause> {
+fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause> {
     if let Some(paused) = state.paused
         && paused.holds_up(command)
     {

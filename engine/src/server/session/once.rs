@@ -9,11 +9,11 @@ use gridkv_core::transaction::{Transaction, Words};
 use gridkv_core::wait::Done;
 
 use super::Session;
-use crate::runtime::CoreState;
+use crate::server::state::ServerState;
 
 impl Session {
     /// Checks the request after the id as if it had come alone, and runs it as a transaction on its key.
-    pub(super) fn run_once(&mut self, state: &mut CoreState, words: &[&[u8]]) {
+    pub(super) fn run_once(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let (sequence, named, request) = match self.parse_once(words) {
             Ok(parsed) => parsed,
             Err(failure) => return self.refuse(state, &failure),
@@ -22,7 +22,7 @@ impl Session {
             return self.deny(state, denied);
         }
         let transaction = if matches!(named.run, Run::Digest) {
-            let script = match state.scripts.find(&state.node.scripts, request[1]) {
+            let script = match state.scripts.find(&state.shared.scripts, request[1]) {
                 Ok(script) => script,
                 Err(failure) => return self.refuse(state, &failure),
             };
@@ -31,7 +31,7 @@ impl Session {
             Transaction::of(command_of(b"eval", || None).expect("it is in the table"), &request)
         } else {
             if named.is_script() {
-                state.scripts.add(&state.node.scripts, request[1]);
+                state.scripts.add(&state.shared.scripts, request[1]);
             }
             Transaction::of(named, request)
         };
@@ -66,7 +66,7 @@ impl Session {
     }
 
     /// Runs a transaction on one key, given as a command on that key. Later requests wait for its reply.
-    fn run_block(&mut self, state: &mut CoreState, words: &[&[u8]]) {
+    fn run_block(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let command = command_of(words[0], || Some(words[1])).expect("it is in the table");
         let header = self.header(command, state.core.shards.token_key().token(words[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());

@@ -14,7 +14,7 @@ use gridkv_core::wait::Done;
 
 use super::transaction::Steps;
 use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
-use crate::runtime::CoreState;
+use crate::server::state::ServerState;
 
 /// Most bytes of values that are read as one.
 const VALUE_BYTES_MAX: usize = 8 << 20;
@@ -29,7 +29,7 @@ pub(super) enum Reads {
 
 /// Whether a request is such a read.
 #[inline]
-pub(super) fn is_isolated(state: &CoreState, command: &Command, word_count: usize) -> bool {
+pub(super) fn is_isolated(state: &ServerState, command: &Command, word_count: usize) -> bool {
     command.reads_each()
         && (3..=ATOMIC_WORD_COUNT_MAX).contains(&word_count)
         && !state.is_replicated()
@@ -40,7 +40,7 @@ impl Session {
     #[inline]
     pub(super) fn joins_reads(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: Option<&Command>,
         word_count: usize,
     ) -> bool {
@@ -59,7 +59,7 @@ impl Session {
     /// Runs a read as one, or collects it. Returns false if it has to be served key by key.
     pub(super) fn read_isolated(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         words: &[&[u8]],
     ) -> bool {
@@ -101,7 +101,7 @@ impl Session {
 
     /// Sends the collected reads. Later requests wait for their replies.
     #[inline]
-    pub(super) fn send_reads(&mut self, state: &mut CoreState) {
+    pub(super) fn send_reads(&mut self, state: &mut ServerState) {
         if matches!(self.reads, Reads::Collected(..))
             && let Reads::Collected(reads, reply_slot) =
                 std::mem::replace(&mut self.reads, Reads::None)
@@ -114,7 +114,7 @@ impl Session {
     /// Puts declined reads before the rest of the input.
     pub(in crate::server) fn on_declined(
         &mut self,
-        state: &CoreState,
+        state: &ServerState,
         sequence: u64,
         reads: &Transaction,
     ) {

@@ -7,7 +7,7 @@ use gridkv_core::commands::{Command, Flag, Run, text};
 use gridkv_core::resp::Reply;
 
 use super::{ATOMIC_WORD_COUNT_MAX, HASH_WORD_COUNT_MAX, Session, WORD_COUNT_MAX, subscribing};
-use crate::runtime::CoreState;
+use crate::server::state::ServerState;
 
 impl Session {
     /// The reason why a client may not send a request, whoever its user is.
@@ -34,7 +34,7 @@ impl Session {
     }
 
     /// Answers a request whose command there is not.
-    pub(super) fn refuse_unknown(&mut self, state: &mut CoreState, arguments: &[&[u8]]) {
+    pub(super) fn refuse_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // The lines after it may be requests that a web page has chosen.
             self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
@@ -45,14 +45,14 @@ impl Session {
 
     /// Answers a request that the client's user may not send.
     #[cold]
-    pub(super) fn deny(&mut self, state: &mut CoreState, denied: Denied) {
+    pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denied) {
         let failure = denied.failure(&self.client.user);
         self.note_refusal(state, denied, "toplevel");
         self.refuse(state, &failure);
     }
 
-    pub(super) fn note_refusal(&self, state: &CoreState, denied: Denied, context: &'static str) {
-        state.node.users.refusals.note(
+    pub(super) fn note_refusal(&self, state: &ServerState, denied: Denied, context: &'static str) {
+        state.shared.users.refusals.note(
             denied,
             context,
             Some(&*self.client.user),
@@ -61,7 +61,7 @@ impl Session {
         );
     }
 
-    pub(super) fn refuse(&mut self, state: &mut CoreState, failure: &Failure) {
+    pub(super) fn refuse(&mut self, state: &mut ServerState, failure: &Failure) {
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_broken = true;

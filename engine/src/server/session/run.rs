@@ -18,9 +18,9 @@ use smallvec::SmallVec;
 
 use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
 use crate::api::handle::Handle;
-use crate::runtime::CoreState;
 use crate::runtime::executor::{Urgency, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
+use crate::server::state::ServerState;
 
 /// Requests of at least this many bytes are timed on their own, whatever their command.
 const TIMED_REQUEST_BYTES: usize = 64 << 10;
@@ -56,7 +56,7 @@ impl Session {
     /// Runs one request, and times it if it can be slow.
     pub(super) fn begin(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         header: RequestHeader,
         arguments: &[&[u8]],
         request_bytes: usize,
@@ -75,7 +75,7 @@ impl Session {
 
     pub(super) fn run(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         header: RequestHeader,
         arguments: &[&[u8]],
     ) {
@@ -105,7 +105,7 @@ impl Session {
     /// request, or of one part of it.
     pub(super) fn wait(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         gather: Gather,
         part_count: u32,
         words: &[&[u8]],
@@ -116,7 +116,7 @@ impl Session {
     }
 
     /// The same, for a reply that later requests wait for.
-    pub(super) fn wait_alone(&mut self, state: &mut CoreState, words: &[&[u8]]) -> ReplySlot {
+    pub(super) fn wait_alone(&mut self, state: &mut ServerState, words: &[&[u8]]) -> ReplySlot {
         let reply_slot = self.wait(state, Gather::One, 1, words);
         self.barrier = Some(reply_slot.sequence);
         reply_slot
@@ -146,11 +146,11 @@ impl Session {
     /// Runs a command about the connection, or starts the task of a command.
     pub(super) fn run_handler(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         arguments: &[&[u8]],
     ) {
-        let handler = state.node.handlers[place_of(command)];
+        let handler = state.shared.handlers[place_of(command)];
         let (run, urgency) = match handler.expect("a command that needs a handler has one") {
             Handler::Session(run) => return self.run_session(state, arguments, run),
             Handler::Task(run, urgency) => (run, urgency),
@@ -172,7 +172,7 @@ impl Session {
     }
 
     /// Answers a wrong password, each time with a longer delay.
-    fn refuse_later(&mut self, state: &mut CoreState, failure: &Failure) {
+    fn refuse_later(&mut self, state: &mut ServerState, failure: &Failure) {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
@@ -187,7 +187,7 @@ impl Session {
 
     fn run_session(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         arguments: &[&[u8]],
         run: impl FnOnce(&mut SessionCall<'_, '_>) -> Result<(), Failure>,
     ) {
@@ -211,7 +211,7 @@ impl Session {
 
     /// Runs a request on one key, or a part with a reply of its own.
     #[inline]
-    fn run_key(&mut self, state: &mut CoreState, header: RequestHeader, arguments: &[&[u8]]) {
+    fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, arguments: &[&[u8]]) {
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let before = out.len();
@@ -231,7 +231,7 @@ impl Session {
     /// Runs one part of the reply `sequence`.
     fn run_part(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         header: RequestHeader,
         arguments: &[&[u8]],
         sequence: u64,
@@ -252,7 +252,7 @@ impl Session {
     #[inline]
     pub(super) fn end_local(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         before: usize,
         part: Part,
         hold: Option<DurablePoint>,
@@ -275,7 +275,7 @@ impl Session {
     /// Runs a command over many keys: at once if they are few, otherwise piece by piece.
     fn run_each(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         each: Each,
         arguments: &[&[u8]],
@@ -322,7 +322,7 @@ impl Session {
     /// Returns the request's length when all keys are done.
     pub(super) fn advance_piecewise(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         input: &[u8],
     ) -> Option<usize> {
         let mut piecewise = self.piecewise.take()?;
@@ -345,7 +345,7 @@ impl Session {
     /// must leave first.
     fn treat_keys(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         arguments: &[&[u8]],
         sequence: Option<u64>,

@@ -14,8 +14,10 @@ use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
 use super::{Phase, Session};
-use crate::runtime::CoreState;
+use crate::runtime::routing::PubSub;
+use crate::server::driver::ServerCore;
 use crate::server::feed::Feed;
+use crate::server::state::ServerState;
 
 /// Whether a client with subscriptions may send it in RESP2.
 pub(super) fn is_heard(command: &Command) -> bool {
@@ -36,7 +38,7 @@ impl Session {
     /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`, `SSUBSCRIBE channel [channel ...]`
     pub(super) fn subscribe(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
         words: &[&[u8]],
@@ -50,7 +52,7 @@ impl Session {
         // In a cluster the replies wait behind an empty one, until the other nodes know.
         if state.node.pubsub.has_unconfirmed() {
             let reply_slot = self.wait(state, Gather::One, 1, words);
-            state.when_confirmed(Box::new(move |runtime| {
+            state.when_confirmed(Box::new(move |runtime: &mut ServerCore| {
                 runtime.server.deliver_pieces(&mut runtime.state, reply_slot, Vec::new());
             }));
         }
@@ -63,7 +65,7 @@ impl Session {
     /// `UNSUBSCRIBE [channel ...]` and its like: without arguments, ends all subscriptions of the kind.
     pub(super) fn unsubscribe(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
         words: &[&[u8]],
@@ -86,7 +88,7 @@ impl Session {
     /// Replies with the change of a subscription, and the number of subscriptions; also after `CLIENT REPLY OFF`.
     fn note_subscription(
         &mut self,
-        state: &CoreState,
+        state: &ServerState,
         command: &Command,
         kind: TopicKind,
         name: Option<&[u8]>,
@@ -109,7 +111,7 @@ impl Session {
     }
 
     /// `PUBLISH channel message`, `SPUBLISH channel message`
-    pub(super) fn publish(&mut self, state: &mut CoreState, kind: TopicKind, words: &[&[u8]]) {
+    pub(super) fn publish(&mut self, state: &mut ServerState, kind: TopicKind, words: &[&[u8]]) {
         if let Err(failure) = check_channel(words[1]) {
             return self.refuse(state, &failure);
         }
@@ -151,7 +153,7 @@ impl Session {
 
     /// Whether a command must wait because this client, or all of them, publish faster than a core can deliver.
     #[cold]
-    pub(super) fn is_throttled(&self, state: &CoreState, command: &Command) -> bool {
+    pub(super) fn is_throttled(&self, state: &ServerState, command: &Command) -> bool {
         let intent = match command.run {
             Run::Publish(_) => Intent::Publishes,
             Run::Exec | Run::Digest | Run::Once => Intent::MayPublish,
@@ -165,7 +167,7 @@ impl Session {
     #[cold]
     pub(super) fn admit_tracked(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         header: RequestHeader,
         words: &[&[u8]],
         request_bytes: usize,
@@ -201,5 +203,12 @@ impl Session {
         state.core.shards.changed().set_writer(if is_own { header.writer } else { 0 });
         self.admit(state, header, command, words, request_bytes);
         state.core.shards.changed().set_writer(0);
+    }
+}
+
+impl PubSub {
+    /// Whether other nodes may not know of a subscription yet.
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        self.directory.confirmed_version() < self.directory.interest_version()
     }
 }

@@ -20,9 +20,9 @@ use gridkv_core::wait::Done;
 use smallvec::SmallVec;
 
 use super::Session;
-use crate::runtime::CoreState;
 use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, is_run_within, may_be_queued};
+use crate::server::state::ServerState;
 
 /// Processor time for the slow requests without keys of one transaction: one `COMMAND` takes a millisecond.
 const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
@@ -39,7 +39,7 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    pub(super) fn new(state: &CoreState, bytes: Vec<u8>, level: Level) -> Self {
+    pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
         let weight = state.kept.all.weigh(bytes.len());
         Self { bytes, at: 0, level, _weight: weight }
     }
@@ -50,7 +50,7 @@ impl Session {
     /// client has named.
     pub(super) fn admit(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         header: RequestHeader,
         named: &'static Command,
         words: &[&[u8]],
@@ -58,7 +58,7 @@ impl Session {
     ) {
         let command = header.command;
         if matches!(command.run, Run::Digest) {
-            return match state.scripts.find(&state.node.scripts, words[1]) {
+            return match state.scripts.find(&state.shared.scripts, words[1]) {
                 Ok(script) => {
                     let name: &[u8] =
                         if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
@@ -78,7 +78,7 @@ impl Session {
         }
         // One that was named by its digest is known.
         if command.is_script() && !matches!(named.run, Run::Digest) {
-            state.scripts.add(&state.node.scripts, words[1]);
+            state.scripts.add(&state.shared.scripts, words[1]);
         }
         if self.client.multi.is_some() && !is_run_within(command) {
             self.queue(state, command, named, words);
@@ -88,7 +88,7 @@ impl Session {
     }
 
     /// `GRIDKV WITH level command ...`
-    pub(super) fn run_with(&mut self, state: &mut CoreState, words: &[&[u8]]) {
+    pub(super) fn run_with(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let level = match parse_level(words[2]) {
             Ok(level) => level,
             Err(failure) => return self.refuse(state, &failure),
@@ -104,7 +104,7 @@ impl Session {
 
     fn queue(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         named: &'static Command,
         words: &[&[u8]],
@@ -123,7 +123,7 @@ impl Session {
         }
         if command.name == "script|load" {
             // A digest that is queued after it is looked up at once.
-            state.scripts.add(&state.node.scripts, words[2]);
+            state.scripts.add(&state.shared.scripts, words[2]);
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
@@ -150,7 +150,7 @@ impl Session {
     }
 
     /// `EXEC`
-    pub(super) fn exec(&mut self, state: &mut CoreState) {
+    pub(super) fn exec(&mut self, state: &mut ServerState) {
         let Some(mut multi) = self.client.multi.take() else {
             return self.refuse(state, &Failure::text("ERR EXEC without MULTI"));
         };
@@ -174,7 +174,7 @@ impl Session {
     }
 
     /// Refuses the queued requests that the client's user may not send any more.
-    fn check_again(&self, state: &CoreState, transaction: &mut Transaction) {
+    fn check_again(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
             let Err(denied) =
                 self.client.user.check(transaction.named(index), &transaction.words(index))
@@ -191,7 +191,7 @@ impl Session {
     /// Runs a script, or a command whose keys belong together.
     pub(super) fn run_atomic(
         &mut self,
-        state: &mut CoreState,
+        state: &mut ServerState,
         command: &'static Command,
         words: &[&[u8]],
     ) {
@@ -223,7 +223,7 @@ impl Session {
     }
 
     /// Runs a transaction as one, or in steps if that is not possible.
-    fn run_transaction(&mut self, state: &mut CoreState, mut transaction: Transaction) {
+    fn run_transaction(&mut self, state: &mut ServerState, mut transaction: Transaction) {
         // A request without keys can be answered by any node.
         if (state.is_replicated() && transaction.keys().next().is_some())
             || !transaction.is_atomic()
@@ -245,7 +245,7 @@ impl Session {
     }
 
     /// Runs the requests without keys, in one turn: those for which it has no time get an error.
-    fn run_keyless(&mut self, state: &mut CoreState, transaction: &mut Transaction) {
+    fn run_keyless(&mut self, state: &mut ServerState, transaction: &mut Transaction) {
         let (mut deadline, mut is_late) = (None, false);
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
@@ -275,7 +275,7 @@ impl Session {
 
     /// Runs a transaction in a cluster, or one with a command of several steps: as one change if it has only one key,
     /// otherwise request by request.
-    fn run_apart(&mut self, state: &mut CoreState, transaction: Transaction) {
+    fn run_apart(&mut self, state: &mut ServerState, transaction: Transaction) {
         if state.is_replicated()
             && let Some(key) = only_key(&transaction)
         {
@@ -305,7 +305,7 @@ impl Session {
     }
 
     /// Runs a transaction on one key as one change of the key.
-    fn run_as_change(&mut self, state: &mut CoreState, mut transaction: Transaction, key: &[u8]) {
+    fn run_as_change(&mut self, state: &mut ServerState, mut transaction: Transaction, key: &[u8]) {
         self.run_keyless(state, &mut transaction);
         let words = words_of(&transaction, key, &self.client.user, None);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();

@@ -1,7 +1,6 @@
-//! Recorders for the requests of RESP clients: latency histograms and the slow log.
+//! Recorders for the requests of RESP clients: latency histograms, hot keys and the slow log.
 
-#[cfg(feature = "node")]
+pub(crate) mod hot_keys;
 pub(crate) mod latencies;
-#[cfg(feature = "node")]
 pub(crate) mod redaction;
 pub(crate) mod slowlog;

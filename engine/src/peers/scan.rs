@@ -53,7 +53,7 @@ async fn ask(
     for _ in 0..ATTEMPT_COUNT {
         let mut step = begin(handle.cluster_state().await?);
         while let Some((node, call)) = step.poll_call() {
-            match handle.call(node, call).await {
+            match super::calls::call(handle, node, call).await {
                 Ok(answer) => step.on_answer(node, answer),
                 Err(Error::Interrupted) => {}
                 Err(error) => return Err(error),
@@ -85,7 +85,7 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
     let (mut copies, mut shares) = (0, 0.0);
     for node in &cluster_state.alive {
-        if let Ok(CallAnswer::Count(count)) = handle.call(*node, Call::Count).await {
+        if let Ok(CallAnswer::Count(count)) = super::calls::call(handle, *node, Call::Count).await {
             copies += count;
             shares += cluster_state.placement.share(*node);
         }
@@ -105,7 +105,7 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
         return Ok(false);
     }
     for node in &cluster_state.alive {
-        if handle.call(*node, Call::Count).await != Ok(CallAnswer::Count(0)) {
+        if super::calls::call(handle, *node, Call::Count).await != Ok(CallAnswer::Count(0)) {
             return Ok(false);
         }
     }

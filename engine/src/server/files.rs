@@ -1,8 +1,8 @@
 //! The files that options name.
 
-use super::Config;
+use crate::config::Config;
 use crate::error::OpenError;
-use crate::server::secure::identify;
+use crate::runtime::sockets::tls::identify;
 use crate::server::users::Users;
 
 impl Config {

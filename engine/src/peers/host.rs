@@ -1,0 +1,36 @@
+//! The core on which peer connections run, as far as this module needs to know it.
+
+use gridkv_net::ring::DataRing;
+
+use super::Cluster;
+use crate::runtime::mailbox::{Call, CallTarget, Message};
+use crate::runtime::plugin::Driver;
+use crate::runtime::state::CoreState;
+
+/// A [`Driver`] that has connections to other nodes.
+pub(crate) trait PeerDriver: Driver {
+    /// Like [`Driver::parts`], with the connections; `None` outside a cluster.
+    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut Cluster>, &mut DataRing);
+
+    fn cluster(&self) -> Option<&Cluster>;
+}
+
+/// The modules of `peers` implement their event handlers as methods of this type.
+pub(crate) type PeerHost = dyn PeerDriver;
+
+impl PeerHost {
+    pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
+        self.peer_parts().1.expect("the node is in a cluster")
+    }
+}
+
+impl CallTarget for PeerHost {
+    fn message(call: Call<Self>) -> Message {
+        Message::Plugin(Box::new(call))
+    }
+}
+
+/// Returns the message that makes a core run `work`.
+pub(super) fn message(work: impl FnOnce(&mut PeerHost) + Send + 'static) -> Message {
+    PeerHost::message(Box::new(work))
+}

@@ -1,0 +1,169 @@
+//! Implements the cluster-wide operations of the embedded API.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use gridkv_cluster::Token;
+use gridkv_core::error::Error;
+use gridkv_core::replication::ReplicationSetup;
+use gridkv_storage::KeyRange;
+
+use super::host::PeerHost;
+use super::redis_view::Copies;
+use super::start::ClusterNode;
+use super::status::{MemberStatus, Status, why_no_member};
+use super::{backup, calls, control, scan};
+use crate::api::handle::Handle;
+use crate::api::health::ClusterMember;
+use crate::config::Config;
+use crate::runtime::mailbox::{Message, Port};
+use crate::runtime::node::{CONTROL_CORE, Node};
+use crate::runtime::plugin::{Cluster, Pending, ScanStep};
+use crate::runtime::shutdown::is_full;
+use crate::runtime::startup::LOOK;
+use crate::runtime::state::CoreState;
+
+/// Time that other members take, at most, to hear that a node stops, and to get the replies to their earlier
+/// requests.
+const HEARD_AFTER: Duration = Duration::from_millis(250);
+
+pub(crate) struct Operations;
+
+impl Cluster for Operations {
+    fn replication(&self, config: &Config) -> ReplicationSetup {
+        ClusterNode::replication(&config.cluster)
+    }
+
+    fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>> {
+        Box::pin(async {
+            let members = Status::collect(handle).await?.members.into_iter();
+            let tell = |it: MemberStatus| ClusterMember {
+                name: it.id,
+                address: it.address,
+                clients: it.clients,
+                zone: it.zone,
+                state: it.state,
+                share: it.share,
+                is_self: it.is_self,
+            };
+            Ok(members.map(tell).collect())
+        })
+    }
+
+    fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>> {
+        Box::pin(handle.on_core(CONTROL_CORE, why_no_member))
+    }
+
+    fn problems<'a>(
+        &self,
+        handle: &'a Handle,
+        is_serving: bool,
+    ) -> Pending<'a, Result<Vec<String>, Error>> {
+        Box::pin(async move {
+            let status = Status::collect(handle).await?;
+            Ok(if is_serving { degradations(handle.node(), &status) } else { absent(&status) })
+        })
+    }
+
+    fn clear<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<(), Error>> {
+        Box::pin(calls::clear_cluster(handle))
+    }
+
+    fn scan_by_token<'a>(
+        &self,
+        handle: &'a Handle,
+        from: Token,
+        budget: usize,
+    ) -> Pending<'a, Result<ScanStep<Token>, Error>> {
+        Box::pin(scan::step(handle, from, budget, None))
+    }
+
+    fn scan_by_key<'a>(
+        &self,
+        handle: &'a Handle,
+        range: &'a KeyRange,
+        budget: usize,
+    ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>> {
+        Box::pin(scan::step_range(handle, range, budget))
+    }
+
+    fn start_scheduled_snapshot(
+        &self,
+        handle: &Handle,
+        name: &dyn Fn() -> String,
+        is_over: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        backup::begin_snapshots_in_turn(handle, name, is_over)
+    }
+
+    /// Hands this node's proposals over to another node, and tells the other members that it stops. Until all have
+    /// heard it, they send requests whose outcome would be unknown if the node was gone.
+    fn leave(&self, node: &Node, deadline: Instant) {
+        let Some(cluster) = node.cluster_node() else { return };
+        let is_accompanied = cluster.is_accompanied();
+        let mut stale_cores: Vec<&Port> = node.ports.iter().filter(|_| is_accompanied).collect();
+        while !stale_cores.is_empty() && Instant::now() < deadline {
+            stale_cores.retain(|port| {
+                let tell = |state: &mut CoreState| {
+                    state
+                        .core
+                        .replication
+                        .iter_mut()
+                        .for_each(|replication| replication.set_draining(true));
+                };
+                is_full(&port.try_post(Message::Call(Box::new(tell))))
+            });
+            sleep(LOOK);
+        }
+        while !control::try_post(node, PeerHost::leave) && Instant::now() < deadline {
+            sleep(LOOK);
+        }
+        if is_accompanied {
+            sleep(HEARD_AFTER);
+        }
+    }
+
+    fn close(&self, node: &Node, is_clean: bool) {
+        let Some(cluster) = node.cluster_node() else { return };
+        cluster.stop_listening();
+        if is_clean {
+            cluster.note_settled();
+        }
+    }
+}
+
+/// Problems in the cluster while all requests are served.
+fn degradations(node: &Node, status: &Status) -> Vec<String> {
+    let mut lacks = absent(status);
+    let quorums = node.config.cluster.quorums();
+    let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
+    if let Some(Copies { least, wanted, are_same, is_last }) = copies
+        && least < wanted
+    {
+        let keys = if are_same { "every key has" } else { "some keys have" };
+        lacks.push(format!("{keys} {least} of {wanted} copies"));
+        if is_last {
+            lacks.push("one more loss stops writes".to_owned());
+        }
+    }
+    for (name, report) in node.reports().latest() {
+        lacks.extend(report.troubles.iter().map(|trouble| format!("{name}: {trouble}")));
+    }
+    lacks
+}
+
+/// Members that do not answer, one per line.
+fn absent(status: &Status) -> Vec<String> {
+    let of_member = |member: &MemberStatus| {
+        let since = member.silent_seconds.map_or_else(String::new, |seconds| {
+            format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
+        });
+        let remedy = if member.is_overdue { ": start, replace or remove it" } else { "" };
+        match member.state {
+            "dead" => Some(format!("{} dead{since}{remedy}", member.id)),
+            "suspect" => Some(format!("{} suspected to be dead", member.id)),
+            _ => None,
+        }
+    };
+    status.members.iter().filter(|it| it.node != 0).filter_map(of_member).collect()
+}

@@ -1,0 +1,60 @@
+//! Access to the node-wide state that the plugin keeps in the [`Node`].
+
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use gridkv_core::pubsub::streams::Streams;
+
+use super::events::Events;
+use super::reports::Reports;
+use super::start::ClusterNode;
+use crate::runtime::node::Node;
+use crate::runtime::state::CoreState;
+
+impl Node {
+    /// Returns the plugin's state of type `T`.
+    pub(crate) fn extension<T: 'static>(&self) -> Option<&T> {
+        self.extensions.iter().find_map(|extension| extension.downcast_ref())
+    }
+
+    /// Returns the node's identity and transport; `None` outside a cluster.
+    pub(crate) fn cluster_node(&self) -> Option<&ClusterNode> {
+        self.extension()
+    }
+
+    pub(crate) fn events(&self) -> &Events {
+        self.extension().expect("the plugin keeps an event log")
+    }
+
+    /// Locks the positions of the invalidation streams from other members. Any core may receive a batch of them.
+    pub(super) fn change_streams(&self) -> MutexGuard<'_, Streams> {
+        let streams: &Mutex<Streams> = self.extension().expect("the plugin keeps the streams");
+        streams.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the latest reports of the other members.
+    pub(crate) fn reports(&self) -> &Reports {
+        self.extension().expect("the plugin keeps reports")
+    }
+
+    /// Makes the node stop after it has left its cluster.
+    pub(crate) fn stop_for_leaving(&self) {
+        self.shutdown_requested.store(true, Ordering::Release);
+    }
+
+    /// Makes the node stop because another process has its identity.
+    pub(crate) fn stop_for_conflict(&self) {
+        if let Some(cluster) = self.cluster_node() {
+            cluster.set_conflict();
+        }
+        self.shutdown_requested.store(true, Ordering::Release);
+    }
+}
+
+impl CoreState {
+    /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
+    #[inline]
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.core.replication.is_some()
+    }
+}

@@ -1,0 +1,222 @@
+//! The interface through which the RESP server and the cluster plug into the runtime.
+//!
+//! The runtime and the embedded API do not know about sessions or peers. A [`Plugin`] adds them to the node, and its
+//! [`Driver`] adds them to the event loop of each core. The default methods describe a node that has neither.
+
+use std::any::Any;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use gridkv_cluster::{Now, Token, TokenKey, WallTime};
+use gridkv_core::error::Error;
+use gridkv_core::forward::Answers;
+use gridkv_core::replication::ReplicationSetup;
+use gridkv_net::ring::DataRing;
+use gridkv_storage::KeyRange;
+
+use super::data::Data;
+use super::node::Node;
+use super::state::{CoreState, Snapshot};
+use crate::api::handle::Handle;
+use crate::api::health::ClusterMember;
+use crate::config::Config;
+use crate::error::OpenError;
+
+/// The result of an asynchronous method of a trait object.
+pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A resource that is released when the value is dropped.
+pub(crate) type Guard = Box<dyn Any + Send + Sync>;
+
+/// The keys that one step of a scan found, and the position of the next step.
+pub(crate) type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
+
+/// What [`Plugin::open`] contributes to a node.
+#[derive(Default)]
+pub(crate) struct Opened {
+    /// Node-wide state of the plugin, at most one value per type.
+    pub(crate) extensions: Vec<Arc<dyn Any + Send + Sync>>,
+    /// Listening sockets. Every core accepts connections on all of them.
+    pub(crate) listeners: Vec<OwnedFd>,
+    /// Released after the last core has stopped listening.
+    pub(crate) guard: Option<Guard>,
+    /// The secret from which the node's cluster computes tokens, if the node has been a member before.
+    pub(crate) token_secret: Option<[u8; TokenKey::BYTES]>,
+    /// `None` unless the node is configured for a cluster.
+    pub(crate) cluster: Option<&'static dyn Cluster>,
+}
+
+/// The node-wide part of a plugin.
+pub(crate) trait Plugin: Send + Sync {
+    /// Binds sockets and reads files, before any core starts.
+    fn open(
+        &self,
+        config: &Config,
+        core_count: usize,
+        data: Option<&Data>,
+        now: WallTime,
+    ) -> Result<Opened, OpenError>;
+
+    /// Opens the admin port, after all cores have started. Dropping the guard closes the port.
+    fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError>;
+
+    /// Applies new values of the options `names` before the cores adopt `settings`. An error has the index of the
+    /// rejected option and the reason.
+    fn reconfigure<'a>(
+        &self,
+        _handle: &'a Handle,
+        _names: &'a [&'static str],
+        _settings: &'a Config,
+    ) -> Pending<'a, Result<(), (usize, String)>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Reads `acl_file` again.
+    fn reload_users(&self, _node: &Node) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns further metrics, in the Prometheus text format.
+    fn metrics<'a>(&self, _handle: &'a Handle) -> Pending<'a, Result<String, Error>> {
+        Box::pin(async { Ok(String::new()) })
+    }
+}
+
+/// The operations of a cluster member that involve other members.
+pub(crate) trait Cluster: Send + Sync {
+    /// Returns the settings for the replication state machine of one core.
+    fn replication(&self, config: &Config) -> ReplicationSetup;
+
+    /// Returns all members, including this node.
+    fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>>;
+
+    /// Returns the reason why this node is not a member yet, if it is not.
+    fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>>;
+
+    /// Describes the unreachable members. If `is_serving`, also describes under-replication and the problems that
+    /// other members report.
+    fn problems<'a>(
+        &self,
+        handle: &'a Handle,
+        is_serving: bool,
+    ) -> Pending<'a, Result<Vec<String>, Error>>;
+
+    /// Deletes all keys on all members.
+    fn clear<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<(), Error>>;
+
+    /// Runs one step of a scan in token order, over at most `budget` index slots.
+    fn scan_by_token<'a>(
+        &self,
+        handle: &'a Handle,
+        from: Token,
+        budget: usize,
+    ) -> Pending<'a, Result<ScanStep<Token>, Error>>;
+
+    /// Runs one step of a scan in key order. Returns `None` if a member keeps no ordered index.
+    fn scan_by_key<'a>(
+        &self,
+        handle: &'a Handle,
+        range: &'a KeyRange,
+        budget: usize,
+    ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
+
+    /// Starts a scheduled snapshot on all members, unless `is_over` turns true because another member did. Blocks.
+    fn start_scheduled_snapshot(
+        &self,
+        handle: &Handle,
+        name: &dyn Fn() -> String,
+        is_over: &dyn Fn() -> bool,
+    ) -> Result<(), String>;
+
+    /// Announces to the other members that this node is stopping. Blocks, at most until shortly after `deadline`.
+    fn leave(&self, node: &Node, deadline: Instant);
+
+    /// Releases the cluster address after the cores have stopped. `is_clean` is false if one panicked or hangs.
+    fn close(&self, node: &Node, is_clean: bool);
+}
+
+/// An event for a [`Driver`].
+#[cfg_attr(not(feature = "node"), expect(dead_code, reason = "the standalone driver ignores them"))]
+pub(crate) enum DriverEvent {
+    /// Another core has replied to requests that this one forwarded.
+    Replies(Answers),
+    /// The plugin has posted a message to this core.
+    Message(Box<dyn Any + Send>),
+    /// Commands that ran as tasks have completed.
+    TasksDone,
+    /// A queue that applied backpressure may have space again.
+    SpaceFreed,
+    /// The router has collected messages to send to other cores and nodes.
+    Route(Now),
+    /// The periodic timer has fired.
+    Timer,
+    /// The iteration is about to post its batches to other cores.
+    BeforePost,
+    /// The iteration has done its work, so replies can be sent.
+    Flush,
+    /// The iteration ended at this time.
+    IterationEnd(Instant),
+    /// The node is shutting down.
+    Stop,
+}
+
+/// The part of a plugin that runs on one core. It owns the core's state and ring.
+///
+/// The ring must be dropped before the state: the kernel has to release the stores' buffers before they are freed.
+pub(crate) trait Driver: 'static {
+    /// Takes over a newly built core, on the core's thread.
+    fn new(state: CoreState, ring: DataRing) -> Result<Self, OpenError>
+    where
+        Self: Sized;
+
+    fn state(&self) -> &CoreState;
+
+    fn parts(&mut self) -> (&mut CoreState, &mut DataRing);
+
+    /// Handles the ring's events, and serves the clients that are ready. Returns whether there was any work.
+    fn serve(&mut self) -> bool;
+
+    /// Exchanges messages with other nodes. Returns whether there was any work.
+    fn serve_peers(&mut self) -> bool {
+        false
+    }
+
+    /// Carries out the outputs of the core's state machine, in order.
+    fn drain(&mut self, now: Now);
+
+    fn handle(&mut self, _event: DriverEvent) {}
+
+    /// Returns whether [`Driver::serve`] has work that needs no new event.
+    fn has_work(&self) -> bool;
+
+    /// Returns whether [`DriverEvent::Route`] is needed even if the router is idle.
+    fn has_announcements(&self) -> bool {
+        false
+    }
+
+    /// Returns whether messages or invalidations are waiting to be sent to subscribers.
+    fn has_notifications(&self) -> bool {
+        false
+    }
+
+    /// Returns whether all clients have received their replies.
+    fn is_drained(&mut self) -> bool {
+        true
+    }
+
+    /// Returns the time at which [`Driver::serve_peers`] has to run even without an event.
+    fn poll_timeout(&self) -> Option<gridkv_cluster::Instant> {
+        None
+    }
+
+    /// Returns how many requests are expected within `window`, if waiting for them as one batch is worthwhile.
+    fn expected_batch(&mut self, _window: Duration) -> Option<u32> {
+        None
+    }
+
+    /// Adds the statistics of the clients.
+    fn add_stats(&self, _stats: &mut Snapshot) {}
+}

@@ -1,0 +1,44 @@
+//! Builds the TLS configuration from the options.
+
+use gridkv_cluster::identity::Identity as NodeIdentity;
+use gridkv_net::tls::{Files, NameKind};
+pub(crate) use gridkv_net::tls::{Identity, Nodes, Secure};
+
+use crate::config::{CertificateUser, ClientCertificates, TlsConfig};
+use crate::error::OpenError;
+
+/// Reads the node's certificate and key.
+///
+/// # Errors
+///
+/// The problem with the options or the files.
+pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
+    let asks_clients = config.client_certificates != ClientCertificates::Off;
+    if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {
+        return Err("tls_cert and tls_key are needed".to_owned());
+    }
+    if asks_clients && config.clients.is_none() {
+        return Err("tls_clients needs tls_ca: who signs their certificates".to_owned());
+    }
+    Identity::open(Files {
+        certificate: config.certificate.clone(),
+        key: config.key.clone(),
+        clients: config.clients.clone().filter(|_| asks_clients),
+        must_show: config.client_certificates == ClientCertificates::Required,
+    })
+}
+
+/// The names in a client's certificate that may be the name of a user.
+pub(crate) fn names(secure: &Secure, wanted: CertificateUser) -> Vec<String> {
+    match wanted {
+        CertificateUser::Off => Vec::new(),
+        CertificateUser::Common => secure.names(NameKind::Common),
+        CertificateUser::Uri => secure.names(NameKind::Uri),
+    }
+}
+
+/// Builds the TLS configuration for connections between nodes.
+#[expect(clippy::unnecessary_wraps, reason = "without TLS it fails")]
+pub(crate) fn nodes(identity: &NodeIdentity) -> Result<Nodes, OpenError> {
+    Ok(Nodes::new(identity.secret(), &identity.public().0))
+}

@@ -1,0 +1,6 @@
+//! TLS for clients and peers. Without the feature `tls`, its types are uninhabited and its options are rejected.
+
+#[cfg_attr(not(feature = "tls"), path = "disabled.rs")]
+mod enabled;
+
+pub(crate) use self::enabled::{Identity, Nodes, Secure, identify, names, nodes};

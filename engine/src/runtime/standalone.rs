@@ -1,0 +1,82 @@
+//! The plugin of a build without the feature `node`: the engine serves only the embedded API.
+
+use std::net::SocketAddr;
+
+use gridkv_cluster::{Now, WallTime};
+use gridkv_net::ring::{DataRing, Event};
+
+use super::data::Data;
+use super::plugin::{Driver, Guard, Opened, Plugin};
+use super::state::CoreState;
+use crate::api::handle::Handle;
+use crate::config::Config;
+use crate::error::{OpenError, wrong};
+
+const NEEDS_NODE: &str = "requires the feature `node` of the crate gridkv";
+
+/// Rejects the options that would open a socket.
+#[derive(Default)]
+pub(crate) struct Standalone;
+
+impl Plugin for Standalone {
+    fn open(
+        &self,
+        config: &Config,
+        _: usize,
+        _: Option<&Data>,
+        _: WallTime,
+    ) -> Result<Opened, OpenError> {
+        let options = [
+            ("listen", !config.listen.is_empty()),
+            ("tls_listen", config.tls.address.is_some()),
+            ("cluster", config.cluster.address.is_some()),
+            ("join", !config.cluster.join.is_empty()),
+        ];
+        let set = options.into_iter().find(|(_, is_set)| *is_set);
+        set.map_or_else(|| Ok(Opened::default()), |(option, _)| Err(wrong(option, NEEDS_NODE)))
+    }
+
+    fn start_admin(&self, _: SocketAddr, _: Handle) -> Result<Guard, OpenError> {
+        Err(wrong("admin", NEEDS_NODE))
+    }
+}
+
+/// A core whose ring carries only disk I/O and the doorbell.
+pub(crate) struct StandaloneCore {
+    ring: DataRing,
+    state: CoreState,
+}
+
+impl Driver for StandaloneCore {
+    fn new(state: CoreState, ring: DataRing) -> Result<Self, OpenError> {
+        Ok(Self { ring, state })
+    }
+
+    fn state(&self) -> &CoreState {
+        &self.state
+    }
+
+    fn parts(&mut self) -> (&mut CoreState, &mut DataRing) {
+        (&mut self.state, &mut self.ring)
+    }
+
+    fn serve(&mut self) -> bool {
+        // Eviction learns of the reads that other threads have sampled.
+        self.state.core.shards.iter_mut().for_each(|shard| shard.take_samples(|_| {}));
+        let mut has_any = false;
+        while let Some(event) = self.ring.next_event() {
+            let Event::Completed(completed) = event else { continue };
+            self.state.on_completed(completed);
+            has_any = true;
+        }
+        has_any
+    }
+
+    fn drain(&mut self, _: Now) {
+        assert!(self.state.core.poll_output().is_none(), "outputs are for clients and peers");
+    }
+
+    fn has_work(&self) -> bool {
+        self.ring.has_events()
+    }
+}

@@ -1,0 +1,103 @@
+//! The state of one core that does not depend on the plugin: its shards, settings and metrics.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use gridkv_core::machine::{Core, QueueLengths};
+use gridkv_core::replication::Lookups;
+use gridkv_storage::disk::IoPort;
+use gridkv_storage::{LogStats, Stats};
+
+use super::routing::Routing;
+use super::tasks::{ShardAccess, Tasks};
+use crate::config::Config;
+use crate::runtime::node::Node;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::rates::{PerSecond, Rates};
+use crate::telemetry::turns::{Longest, Turns};
+use crate::telemetry::waits::Queues;
+
+/// All that a core has besides its connections: its keys ([`Core`]), its links to other nodes, its settings and its
+/// figures. It is apart from the sessions, so that a session can use it while the session is borrowed.
+pub(crate) struct CoreState {
+    pub(crate) id: usize,
+    pub(crate) node: Arc<Node>,
+    pub(crate) core: Core,
+    /// Runs the stores' disk operations.
+    pub(crate) io: IoPort,
+    /// The options, as changed by `CONFIG SET` on all cores.
+    pub(crate) settings: Config,
+    pub(crate) routing: Routing,
+    pub(crate) counters: Counters,
+    pub(crate) queues: Queues,
+    pub(crate) rates: Rates,
+    pub(crate) tasks: Rc<Tasks>,
+    pub(crate) turns: Rc<Turns>,
+    pub(crate) now: Instant,
+    /// With read leases, when the latest mail was read: it may be younger than the turn, and than the end of a lease.
+    pub(crate) mail_at: Instant,
+}
+
+impl CoreState {
+    /// Access to the shards for a task of the embedding service.
+    pub(crate) fn shard_access(&self) -> ShardAccess {
+        ShardAccess::new(&self.tasks, self.id)
+    }
+
+    /// Counts the requests that wait at the end of a turn.
+    pub(crate) fn count_waits(&mut self, now: Instant) {
+        let QueueLengths { cores, disk, log, replicas } = self.core.queue_lengths();
+        let counts = [cores, disk, log, replicas];
+        self.queues.end_turn(now, counts, &mut self.counters.waits);
+    }
+}
+
+/// A core's state, for `INFO` and the metrics.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Snapshot {
+    pub(crate) counters: Counters,
+    pub(crate) per_second: PerSecond,
+    pub(crate) store: Stats,
+    /// `None` if the stores have no logs.
+    pub(crate) log: Option<LogStats>,
+    pub(crate) client_count: u64,
+    /// Clients with subscriptions; and clients with near caches, the keys that they have read, and their prefixes.
+    pub(crate) subscriber_count: usize,
+    pub(crate) tracking_counts: [usize; 3],
+    /// Bytes of buffers that belong to clients.
+    pub(crate) client_bytes: u64,
+    /// Bytes of requests that wait. Some may be counted twice: on the core that has asked, and on the
+    /// one where they wait.
+    pub(crate) waiting_bytes: u64,
+    /// The part of `waiting_bytes` that was copied on this core.
+    pub(crate) copied_bytes: u64,
+    /// Bytes of replies that clients have not read.
+    pub(crate) unread_bytes: u64,
+    pub(crate) longest: Longest,
+}
+
+impl CoreState {
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let (mut store, mut log) = (Stats::default(), None);
+        for shard in self.core.shards.iter() {
+            store.add(&shard.stats());
+            if let Some(stats) = shard.log_stats() {
+                log.get_or_insert_with(LogStats::default).add(&stats);
+            }
+        }
+        let lookups = self.core.replication.as_ref().map_or_else(Lookups::default, |it| it.lookups);
+        store.hit_count += lookups.hit_count;
+        store.miss_count += lookups.miss_count;
+        Snapshot {
+            counters: self.counters,
+            per_second: self.rates.per_second(),
+            store,
+            log,
+            waiting_bytes: self.core.waiting_bytes() as u64,
+            copied_bytes: self.core.copied_bytes() as u64,
+            longest: self.turns.longest(),
+            ..Snapshot::default()
+        }
+    }
+}

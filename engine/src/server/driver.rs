@@ -1,0 +1,282 @@
+//! The part of the plugin that runs on each core: it connects the sessions and the peer links to the event loop.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Now};
+use gridkv_core::account::{Kept, Unread};
+use gridkv_core::machine::CoreOutput;
+use gridkv_core::pubsub::router::Delivery;
+use gridkv_core::replication::Lookups;
+use gridkv_core::scripts::cache::ScriptCache;
+use gridkv_net::ring::DataRing;
+
+use super::Server;
+use super::accept::{ClientSocket, post_or_return};
+use super::feed::Feed;
+use super::session::ParsedRequests;
+use super::state::ServerState;
+use crate::error::OpenError;
+use crate::peers::Cluster;
+use crate::peers::host::{PeerDriver, PeerHost};
+use crate::peers::replicas::Undelivered;
+use crate::runtime::mailbox::{Call, CallTarget, Message};
+use crate::runtime::plugin::{Driver, DriverEvent};
+use crate::runtime::state::{CoreState, Snapshot};
+use crate::telemetry::counters::Counters;
+use crate::telemetry::requests::hot_keys::HotKeys;
+use crate::telemetry::requests::latencies::Latencies;
+use crate::telemetry::requests::slowlog::Slowlog;
+
+/// One core's state and its connections.
+pub(crate) struct ServerCore {
+    // Dropped before the stores in the state: the kernel must release their memory before it is
+    // freed.
+    pub(crate) server: Server,
+    pub(crate) state: ServerState,
+}
+
+impl CallTarget for ServerCore {
+    fn message(call: Call<Self>) -> Message {
+        Message::Plugin(Box::new(call))
+    }
+}
+
+impl PeerDriver for ServerCore {
+    fn peer_parts(&mut self) -> (&mut CoreState, Option<&mut Cluster>, &mut DataRing) {
+        (&mut self.state.base, self.state.cluster.as_deref_mut(), &mut self.server.ring)
+    }
+
+    fn cluster(&self) -> Option<&Cluster> {
+        self.state.cluster.as_deref()
+    }
+}
+
+impl Driver for ServerCore {
+    fn new(base: CoreState, mut ring: DataRing) -> Result<Self, OpenError> {
+        let node = Arc::clone(&base.node);
+        let shared = node.extensions.iter().find_map(|it| Arc::clone(it).downcast().ok());
+        let cluster = node.cluster_node().map(|it| it.core(&node.config, base.id, &mut ring));
+        let cluster = match cluster.transpose() {
+            Ok(cluster) => cluster.map(Box::new),
+            Err(error) => {
+                drop(ring);
+                return Err(error);
+            }
+        };
+        let unread = Unread::default();
+        let state = ServerState {
+            shared: shared.expect("the server plugin has opened the node"),
+            kept: Kept::default(),
+            unread: unread.clone(),
+            cluster,
+            paused: None,
+            feed: Feed::new(
+                base.id,
+                Arc::clone(&node.pubsub.directory),
+                base.core.effort().clone(),
+            ),
+            scripts: ScriptCache::default(),
+            latencies: Latencies::new(base.now),
+            hot_keys: HotKeys::new(base.now),
+            slowlog: Slowlog::default(),
+            slow_at: None,
+            batch: ParsedRequests::new(),
+            base,
+        };
+        Ok(Self { server: Server::new(ring, unread), state })
+    }
+
+    #[inline]
+    fn state(&self) -> &CoreState {
+        &self.state.base
+    }
+
+    #[inline]
+    fn parts(&mut self) -> (&mut CoreState, &mut DataRing) {
+        (&mut self.state.base, &mut self.server.ring)
+    }
+
+    #[inline]
+    fn serve(&mut self) -> bool {
+        let Self { server, state } = self;
+        state.latencies.begin_turn(state.base.now);
+        state.take_samples();
+        let has_served = server.handle_events(state);
+        server.serve_ready(state) || has_served
+    }
+
+    #[inline]
+    fn serve_peers(&mut self) -> bool {
+        self.state.is_replicated() && self.peers().turn_cluster()
+    }
+
+    /// Clients that receive their replies continue with their next requests.
+    fn drain(&mut self, now: Now) {
+        let mut undelivered = VecDeque::new();
+        loop {
+            while let Some(output) = self.state.core.poll_output() {
+                let Self { state, server } = self;
+                match output {
+                    CoreOutput::Part(reply_slot, part, bytes) => {
+                        server.deliver(state, reply_slot, part, &bytes);
+                    }
+                    CoreOutput::Reply(reply_slot, mut reply) => {
+                        reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
+                        server.deliver_pieces(state, reply_slot, vec![reply]);
+                    }
+                    CoreOutput::Declined(reply_slot, reads) => {
+                        server.on_declined(state, reply_slot, &reads);
+                    }
+                    CoreOutput::Decided(connection) => server.release(connection.into()),
+                    CoreOutput::Cluster(output) => {
+                        let failed = self.peers().perform(output);
+                        undelivered.extend(failed.filter(|it| !undelivered.contains(it)));
+                    }
+                }
+            }
+            let Some(message) = undelivered.pop_front() else { return };
+            self.state.core.replicate(|replication, shards| match message {
+                Undelivered::To(node) => replication.on_lost(now, shards, node),
+                Undelivered::Command(id) => replication.on_unsent(now, shards, id),
+            });
+        }
+    }
+
+    // Inlined so that each call in the event loop compiles to one arm.
+    #[inline(always)]
+    fn handle(&mut self, event: DriverEvent) {
+        let Self { server, state } = self;
+        match event {
+            DriverEvent::Replies(batch) => {
+                for (reply_slot, part, bytes) in state.core.take_answers(&batch) {
+                    server.deliver(state, reply_slot, part, bytes);
+                }
+                server.wake_stalled(state);
+            }
+            DriverEvent::Message(message) => self.on_message(message),
+            DriverEvent::TasksDone => {
+                for (reply_slot, reply) in state.tasks.take_done() {
+                    server.deliver_pieces(state, reply_slot, reply);
+                }
+            }
+            DriverEvent::SpaceFreed => server.wake_stalled(state),
+            DriverEvent::Route(now) => {
+                self.peers().route_to_peers(now);
+                self.route_to_cores();
+            }
+            DriverEvent::Timer => self.on_timer(),
+            DriverEvent::BeforePost => {
+                server.visit_users(state);
+                server.tell_subscribers(state);
+                server.wake_if_room(state);
+            }
+            DriverEvent::Flush => server.flush(state),
+            DriverEvent::IterationEnd(at) => state.latencies.end_turn(at),
+            DriverEvent::Stop => server.stop(),
+        }
+    }
+
+    #[inline]
+    fn has_work(&self) -> bool {
+        self.server.has_work()
+    }
+
+    #[inline]
+    fn has_announcements(&self) -> bool {
+        let directory = self.state.routing.router.directory();
+        self.state.cluster.as_ref().is_some_and(|cluster| cluster.has_news(directory))
+    }
+
+    #[inline]
+    fn has_notifications(&self) -> bool {
+        self.state.feed.has_more()
+    }
+
+    fn is_drained(&mut self) -> bool {
+        self.server.is_drained()
+    }
+
+    #[inline]
+    fn poll_timeout(&self) -> Option<Instant> {
+        self.state.cluster.as_ref()?.due_at()
+    }
+
+    fn expected_batch(&mut self, window: Duration) -> Option<u32> {
+        self.server.demand.batch_count(self.state.now, window)
+    }
+
+    fn add_stats(&self, stats: &mut Snapshot) {
+        let Feed { fanout, trackers, .. } = &self.state.feed;
+        let shared_bytes = fanout.shared_bytes();
+        stats.subscriber_count = fanout.subscriptions.subscriber_count();
+        stats.tracking_counts = trackers.counts();
+        stats.client_count = self.server.client_count() as u64;
+        stats.client_bytes = (self.server.client_bytes() + shared_bytes) as u64;
+        stats.unread_bytes = (self.state.unread.bytes() + shared_bytes) as u64;
+    }
+}
+
+impl ServerCore {
+    fn peers(&mut self) -> &mut PeerHost {
+        self
+    }
+
+    fn on_message(&mut self, message: Box<dyn Any + Send>) {
+        let message = match message.downcast::<Delivery>() {
+            Ok(delivery) => return self.server.on_delivery(&mut self.state, *delivery),
+            Err(other) => other,
+        };
+        let message = match message.downcast::<ClientSocket>() {
+            Ok(socket) => return self.server.adopt(&self.state, *socket),
+            Err(other) => other,
+        };
+        match message.downcast::<Call<Self>>() {
+            Ok(call) => call(self),
+            Err(other) => {
+                other.downcast::<Call<PeerHost>>().expect("the plugin posts no other type")(self)
+            }
+        }
+    }
+
+    fn on_timer(&mut self) {
+        let Self { server, state } = self;
+        state.hot_keys.tick(state.base.now);
+        if state.id == 0 {
+            state.shared.users.refusals.tick(state.now);
+        }
+        server.accept_again();
+        server.check_timeouts(state);
+        if state.paused.is_some_and(|it| it.until <= state.now) {
+            self.end_pause();
+        }
+    }
+
+    /// Posts messages and invalidations to the cores of their subscribers.
+    fn route_to_cores(&mut self) {
+        let (CoreState { id, node, routing, .. }, mut own) = (&mut self.state.base, None);
+        routing.router.post(|core, delivery| {
+            if core == *id {
+                return own.replace(delivery);
+            }
+            post_or_return(&node.ports[core], delivery).filter(|_| !node.ports[core].is_stopped())
+        });
+        own.into_iter().for_each(|delivery| self.server.on_delivery(&mut self.state, delivery));
+    }
+
+    pub(crate) fn reset_stats(&mut self) {
+        self.state.counters = Counters::default();
+        self.state.base.turns.reset(self.state.base.now);
+        self.state.latencies.reset();
+        self.state
+            .core
+            .replication
+            .iter_mut()
+            .for_each(|replication| replication.lookups = Lookups::default());
+        for shard in self.state.core.shards.iter_mut() {
+            shard.reset_stats();
+        }
+    }
+}

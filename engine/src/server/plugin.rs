@@ -1,0 +1,150 @@
+//! The node-wide part of the plugin that adds RESP clients, the admin port and clustering to an engine.
+
+use std::any::Any;
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use gridkv_cluster::WallTime;
+use gridkv_core::error::Error;
+use gridkv_core::pubsub::streams::Streams;
+use gridkv_core::scripts::cache::ScriptRegistry;
+use gridkv_net::transport::Registry;
+use gridkv_storage::Durability;
+
+use super::admin::Admin;
+use super::commands::handlers;
+use super::rewrite::Changed;
+use super::secure::TlsListener;
+use super::shared::{CoreLoad, ServerNode};
+use crate::api::handle::Handle;
+use crate::config::Config;
+use crate::error::OpenError;
+use crate::peers::events::Events;
+use crate::peers::host::PeerHost;
+use crate::peers::operations::Operations;
+use crate::peers::reports::Reports;
+use crate::peers::start::{ClusterNode, check_alone};
+use crate::peers::trust::trusting;
+use crate::runtime::data::Data;
+use crate::runtime::node::Node;
+use crate::runtime::plugin::{Guard, Opened, Pending, Plugin};
+use crate::runtime::sockets::listen::Listeners;
+
+#[derive(Default)]
+pub(crate) struct ServerPlugin {
+    /// The transports from which the option `transport` selects.
+    pub(super) transports: Registry,
+}
+
+impl Plugin for ServerPlugin {
+    fn open(
+        &self,
+        config: &Config,
+        core_count: usize,
+        data: Option<&Data>,
+        now: WallTime,
+    ) -> Result<Opened, OpenError> {
+        let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
+        let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
+        let (client_listeners, Listeners { sockets, files }) = Listeners::open(config, secure)?;
+        // The address that other nodes send clients to: rather one without TLS.
+        let served = client_listeners.iter().find_map(|it| it.address.tcp());
+        let cluster = match data {
+            None => check_alone(config).map(|()| None)?,
+            Some(data) => {
+                ClusterNode::open(config, &self.transports, data.directory(), served, now)?
+            }
+        };
+        let server = ServerNode {
+            loads: std::iter::repeat_with(CoreLoad::default).take(core_count).collect(),
+            changed: Changed::default(),
+            client_listeners,
+            tls_listener,
+            admin_address: OnceLock::new(),
+            next_client_id: AtomicU64::new(1),
+            handlers: handlers::by_place(),
+            scripts: ScriptRegistry::default(),
+            users: config.users()?,
+        };
+        let extensions: Vec<Arc<dyn Any + Send + Sync>> = vec![
+            Arc::new(server),
+            Arc::<Events>::default(),
+            Arc::<Reports>::default(),
+            Arc::<Mutex<Streams>>::default(),
+        ];
+        let guard: Guard = Box::new(files);
+        let mut opened =
+            Opened { extensions, listeners: sockets, guard: Some(guard), ..Opened::default() };
+        if let Some(cluster) = cluster {
+            opened.token_secret = cluster.kept_token_secret();
+            opened.cluster = Some(&Operations);
+            #[cfg(feature = "otlp")]
+            if !config.cluster.otlp.is_empty() {
+                let collector =
+                    crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());
+                let failed = |problem| OpenError::Option { option: "otlp", problem };
+                opened.extensions.push(Arc::new(collector.map_err(failed)?));
+            }
+            opened.extensions.push(Arc::new(cluster));
+        }
+        Ok(opened)
+    }
+
+    fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError> {
+        let node = Arc::clone(handle.node());
+        let admin = Admin::start(address, handle)?;
+        if let Some(address) = admin.address() {
+            node.server().admin_address.get_or_init(|| address);
+        }
+        Ok(Box::new(admin))
+    }
+
+    fn reconfigure<'a>(
+        &self,
+        handle: &'a Handle,
+        names: &'a [&'static str],
+        settings: &'a Config,
+    ) -> Pending<'a, Result<(), (usize, String)>> {
+        Box::pin(reconfigure(handle, names, settings))
+    }
+
+    fn reload_users(&self, node: &Node) -> Result<(), String> {
+        node.server().users.load()
+    }
+
+    fn metrics<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<String, Error>> {
+        Box::pin(super::metrics::collect(handle))
+    }
+}
+
+async fn reconfigure(
+    handle: &Handle,
+    names: &[&'static str],
+    settings: &Config,
+) -> Result<(), (usize, String)> {
+    let node = handle.node();
+    let place = |wanted: &str| names.iter().position(|name| *name == wanted);
+    if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
+        let local = trusting(node, &settings.cluster).await.map_err(|why| (at, why))?;
+        let trust = move |host: &mut PeerHost| host.trust(&local);
+        handle.on_all_cores(trust).await.map_err(|error| (at, error.to_string()))?;
+    }
+    if place("password").is_some() {
+        if node.cluster_node().is_some_and(|it| it.shares_password(&settings.cluster)) {
+            tracing::warn!(
+                "the nodes of this cluster know each other by the old password until all have started anew: set \
+                     cluster-secret to the new and the old one at all nodes before you restart any"
+            );
+        }
+        node.server().users.set_password(&settings.password);
+    }
+    if settings.durability != Durability::Commit
+        && settings.is_on_disk()
+        && let Some(cluster) = node.cluster_node()
+        && let Err(error) = cluster.note_unsettled()
+    {
+        tracing::error!(%error, "a kill of this node would not be found");
+    }
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! The state of the RESP server that all cores share.
+
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use gridkv_core::scripts::cache::ScriptRegistry;
+
+use super::commands::Handler;
+use super::secure::TlsListener;
+use super::users::Users;
+use crate::runtime::node::Node;
+use crate::runtime::sockets::listen::ClientListener;
+use crate::server::rewrite::Changed;
+
+pub(crate) struct ServerNode {
+    /// By core.
+    pub(crate) loads: Vec<CoreLoad>,
+    pub(crate) changed: Changed,
+    /// Where clients connect, in the order of each data ring's listeners.
+    pub(crate) client_listeners: Vec<ClientListener>,
+    /// The listener for clients that use TLS.
+    pub(crate) tls_listener: Option<TlsListener>,
+    /// The address of the admin port, once it is open.
+    pub(crate) admin_address: OnceLock<SocketAddr>,
+    pub(crate) next_client_id: AtomicU64,
+    /// The handlers of commands, by their positions in the command table.
+    pub(crate) handlers: Vec<Option<Handler>>,
+    pub(crate) scripts: ScriptRegistry,
+    /// The users with their passwords and rights, and the log of refused commands. A change applies to all cores at
+    /// once.
+    pub(crate) users: Users,
+}
+
+impl ServerNode {
+    /// The first address for clients without TLS, with the port that was chosen.
+    pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
+        self.client_listeners.iter().filter(|it| !it.is_secure).find_map(|it| it.address.tcp())
+    }
+}
+
+impl Node {
+    pub(crate) fn server(&self) -> &ServerNode {
+        self.extension().expect("the server plugin has opened the node")
+    }
+}
+
+/// The number of clients of one core, which all cores read to balance new connections.
+#[derive(Default)]
+#[repr(align(64))]
+pub(crate) struct CoreLoad {
+    client_count: AtomicUsize,
+    stranger_count: AtomicUsize,
+}
+
+impl CoreLoad {
+    /// The number of clients that the core serves.
+    pub(crate) fn client_count(&self) -> usize {
+        self.client_count.load(Ordering::Relaxed)
+    }
+
+    /// Counts a new client. Called when the socket is handed over, so that a burst of connections
+    /// is spread evenly, too.
+    pub(crate) fn add_client(&self) {
+        self.client_count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn remove_client(&self) {
+        self.client_count.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// The number of those clients that have to log in, and have not, as of the core's last turn.
+    pub(crate) fn stranger_count(&self) -> usize {
+        self.stranger_count.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_stranger_count(&self, count: usize) {
+        if self.stranger_count() != count {
+            self.stranger_count.store(count, Ordering::Relaxed);
+        }
+    }
+}
